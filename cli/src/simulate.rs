@@ -18,6 +18,8 @@ use crate::run::{self, say};
     liars=20%           20 % of the nodes send wrong bytes for every piece\n  \
     boasters=5%         5 % of the nodes announce all pieces and have none\n  \
     full=20%            20 % of the nodes have no room, and pass their layers through\n  \
+    full=20%@4s         their disks fill up during the pull\n  \
+    slow-clients=20%    on 20 % of the nodes, clients read such layers at 1MB/s (20%*5MB/s for another rate)\n  \
     scheduler@4s        the first scheduler restarts without its state\n  \
     seed@4s             one seed falls silent\n  \
     upstream@4s         upstream becomes unreachable\n  \

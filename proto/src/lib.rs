@@ -27,6 +27,7 @@ pub mod pattern;
 pub mod peer;
 pub mod piece_map;
 pub mod piece_set;
+pub mod position;
 pub mod preheat;
 pub mod pulls;
 pub mod removal;

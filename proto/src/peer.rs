@@ -10,6 +10,7 @@ use crate::invalid::Invalid;
 use crate::name::{Reference, Repository};
 use crate::piece_map::PieceRun;
 use crate::piece_set::{PieceSet, ranges_to_wire};
+use crate::position::DownloadPosition;
 use crate::pulls::WaitCause;
 use crate::wire;
 
@@ -118,6 +119,8 @@ pub struct Availability {
     /// Bytes received so far, including incomplete pieces.
     pub received_bytes: u64,
     pub reader: ReaderReport,
+    /// `None` for stored content, and from versions up to 0.3.0.
+    pub position: Option<DownloadPosition>,
 }
 
 /// What a node knows of the nodes that read upstream, which may be several hops away.
@@ -324,6 +327,7 @@ impl From<&Availability> for wire::Availability {
             available: ranges_to_wire(&frame.available),
             runs: frame.runs.iter().map(Into::into).collect(),
             complete: frame.complete,
+            position: frame.position.map(Into::into),
             received_bytes: frame.received_bytes,
             waiting: waiting.into(),
             waiting_age_ms: age_ms,
@@ -368,6 +372,7 @@ impl TryFrom<wire::Availability> for Availability {
             size: frame.size,
             runs: runs.collect::<Result<_, _>>()?,
             complete: frame.complete,
+            position: frame.position.map(Into::into),
             received_bytes: frame.received_bytes,
             reader,
         })

@@ -84,6 +84,12 @@ impl PieceSet {
         self.insert_words(range, |_| 0);
     }
 
+    pub fn remove_range(&mut self, range: Range<u32>) {
+        let mut removed = Self::empty(self.pieces);
+        removed.insert_range(range);
+        self.subtract(&removed);
+    }
+
     /// Adds the indexes of `range` that are not in `other`.
     #[inline]
     pub fn insert_beyond(&mut self, range: Range<u32>, other: &Self) {

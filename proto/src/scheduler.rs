@@ -9,6 +9,7 @@ use crate::id::{Host, HostId, Role, SigningKey, TaskId};
 use crate::invalid::Invalid;
 use crate::name::Repository;
 use crate::piece_set::{PieceSet, ranges_from_wire, ranges_to_wire};
+use crate::position::DownloadPosition;
 use crate::pulls::WaitCause;
 use crate::wire;
 
@@ -18,8 +19,10 @@ pub enum WantedNodes {
     Holders,
     /// The nodes that are still downloading the content follow the holders.
     HoldersAndDownloads,
-    /// Holders that can spare a transfer to a node that passes nothing on. Schedulers of earlier versions name all.
+    /// A node of version 0.3.0 would take the content from these, and share none of it. Without any, it joins the swarm.
     SpareHolders,
+    /// Only holders, also of private content, and without a search. A scheduler of version 0.3.0 rations them.
+    KnownHolders,
 }
 
 /// Longer lists are sent in several messages.
@@ -119,6 +122,8 @@ pub struct Join {
     pub held: PieceSet,
     /// The lease under which the node was reading before it reconnected.
     pub lease: Option<LeaseClaim>,
+    /// `None` if the node stores the content.
+    pub window: Option<DownloadPosition>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,6 +154,10 @@ pub struct Progress {
     pub wait: Option<WaitCause>,
     /// A client waits at the node, and no parent has a piece for it.
     pub is_complaint: bool,
+    /// `None` if the node stores the content.
+    pub window: Option<DownloadPosition>,
+    /// The next piece that the node needs, if windows may have left it without a source.
+    pub stuck_at: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -53,8 +53,8 @@ pub const HOLDER_SEARCH: Duration = millis(800);
 pub const SCHEDULER_PING: Duration = millis(3000);
 /// For the holders of a content.
 pub const FIND_HOLDERS: Duration = millis(2000);
-/// A node waits this long for holders that spare it a copy of a layer, and as long again for their first piece. Then it downloads.
-pub const FIND_SPARE_HOLDERS: Duration = millis(500);
+/// For the same answer, if it only decides whether the node writes a copy of a layer.
+pub const FIND_FOR_COPY: Duration = millis(500);
 /// For any scheduler, before a download asks the owners.
 pub const NO_SCHEDULER: Duration = millis(1000);
 
@@ -72,6 +72,15 @@ pub const AVAILABILITY_STREAM: Duration = millis(5000);
 pub const PIECE_PROGRESS: Duration = millis(2000);
 /// For a sign of life from one owner or holder, before the next one is asked.
 pub const OWNER_PROGRESS: Duration = millis(3000);
+/// For a piece that no parent offers, before the scheduler is asked whether windows have dropped it. By then each node that
+/// has the piece has reported it.
+pub const DROPPED_PIECE: Duration = millis(700);
+/// A window that reads upstream keeps its first piece this long, for nodes that start at about the same time.
+pub const WINDOW_START: Duration = millis(1000);
+/// A window's client waits this long for a node that falls behind the others.
+pub const SLOW_FOLLOWER: Duration = millis(1000);
+/// A window whose client has finished waits this long for the next request of a child.
+pub const FINISHED_WINDOW: Duration = millis(10_000);
 /// For a trusted piece map. After that, an untrusted one is better than none.
 pub const TRUSTED_HASHES: Duration = millis(1500);
 /// For the end of a read that delays a client. Then it is cancelled, unless a child says that a client waits for it.
@@ -129,7 +138,8 @@ pub const SILENT_REGISTRY: Duration = millis(240_000);
 pub const EXCUSED_WAIT: Duration = millis(900_000);
 
 /// The first wait must end before the second.
-const ORDER: [(Duration, Duration); 19] = [
+const ORDER: [(Duration, Duration); 20] = [
+    (PROGRESS_REPORT, DROPPED_PIECE),
     (PROGRESS_REPORT, RECONNECT),
     (PROGRESS_REPORT, TRIAL_VERDICT),
     (PROGRESS_REPORT, LEASE),

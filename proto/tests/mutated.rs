@@ -137,6 +137,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
             found_unavailable: true,
             is_rate_limited: true,
         },
+        position: None,
     };
     let good = [
         encoded::<wire::ResolveRequest>(&request),
@@ -193,6 +194,7 @@ fn mutated_control_messages_round_trip_or_are_refused() {
             lease: 7,
             ranges: std::iter::once(0..3).collect(),
         }),
+        window: None,
     });
     let lease = SchedulerMessage::Lease(Lease {
         task,

@@ -49,6 +49,24 @@ pub struct PieceRun {
     #[prost(bytes = "bytes", tag = "4")]
     pub signature: ::prost::bytes::Bytes,
 }
+/// How far a download has come. Versions up to 0.3.0 do not say, and keep all pieces.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DownloadPosition {
+    /// The node keeps only a window of the pieces.
+    #[prost(bool, tag = "1")]
+    pub is_window: bool,
+    /// It has dropped the pieces before this one.
+    #[prost(uint32, tag = "2")]
+    pub first_kept: u32,
+    #[prost(uint32, tag = "3")]
+    pub first_missing: u32,
+    /// The first piece that it has no room for yet.
+    #[prost(uint32, tag = "4")]
+    pub end: u32,
+    /// The window mostly waits for its client.
+    #[prost(bool, tag = "5")]
+    pub slow_client: bool,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Role {
@@ -227,6 +245,9 @@ pub struct Join {
     /// while it had no scheduler.
     #[prost(message, optional, tag = "5")]
     pub lease: ::core::option::Option<LeaseClaim>,
+    /// Missing if the node stores the content.
+    #[prost(message, optional, tag = "6")]
+    pub window: ::core::option::Option<DownloadPosition>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Progress {
@@ -253,6 +274,12 @@ pub struct Progress {
     /// A client waits at the node, and no parent has a piece for it.
     #[prost(bool, tag = "8")]
     pub complaint: bool,
+    /// Missing if the node stores the content.
+    #[prost(message, optional, tag = "9")]
+    pub window: ::core::option::Option<DownloadPosition>,
+    /// The next piece that the node needs, if windows may have left it without a source.
+    #[prost(uint32, optional, tag = "10")]
+    pub stuck_at: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ParentRate {
@@ -296,9 +323,12 @@ pub struct Find {
     /// Nodes that are still downloading the content are named too, after the holders.
     #[prost(bool, tag = "3")]
     pub with_downloads: bool,
-    /// The node would keep no copy. It gets holders only if they can spare a transfer to a node that passes nothing on.
+    /// The node would keep no copy if enough nodes hold the content. The scheduler answers at once, with holders only.
     #[prost(bool, tag = "4")]
     pub only_spare: bool,
+    /// With only_spare: the node offers its pieces all the same. A node of version 0.3.0 does not, and is told of no holder.
+    #[prost(bool, tag = "5")]
+    pub shares: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SchedulerMessage {
@@ -2378,6 +2408,8 @@ pub struct Availability {
     /// The limit in reader_wait is the registry's rate limit, not an operator's.
     #[prost(bool, tag = "13")]
     pub rate_limited: bool,
+    #[prost(message, optional, tag = "15")]
+    pub position: ::core::option::Option<DownloadPosition>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveRequest {

@@ -17,6 +17,7 @@
 //! - [`tasks`]: downloads and their participants.
 //! - [`leases`]: which node reads upstream.
 //! - [`trials`]: whether another node would read faster.
+//! - [`windows`]: sources for pieces that nodes without a copy have dropped.
 //! - [`overlay`]: which nodes of a task are neighbours.
 //! - [`parents`]: sends children their neighbours as parents.
 //! - [`search`]: queries to nodes whose inventory is incomplete.
@@ -35,10 +36,10 @@ mod parents;
 mod pings;
 mod reputation;
 mod search;
-mod spare;
 mod tasks;
 mod trials;
 mod view;
+mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -114,6 +114,7 @@ fn join(content: u64) -> Join {
         }],
         held: PieceSet::empty(geometry.pieces()),
         lease: None,
+        window: None,
     }
 }
 

@@ -73,7 +73,8 @@ impl World {
                 gone: None,
                 has_room: true,
                 owners: Vec::new(),
-                empty_finds: BTreeMap::new(),
+                window_memory: Default::default(),
+                client_rate: None,
                 is_restarting: false,
                 frozen_until: 0,
                 disk_stalled_until: 0,
@@ -126,6 +127,11 @@ impl World {
                 SimFault::Full(share) => {
                     for host in self.some_hosts(share) {
                         self.nodes[host as usize].has_room = false;
+                    }
+                }
+                SimFault::SlowClients(share, rate) => {
+                    for host in self.some_hosts(share) {
+                        self.nodes[host as usize].client_rate = Some(rate);
                     }
                 }
                 SimFault::Liars(share) => self.set_behaviour(share, SimBehaviour::Liar),

@@ -11,7 +11,6 @@ use darner_proto::invalid::Invalid;
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage, split_owners};
 use darner_scheduler::swarm::{self, SchedulerOptions, SchedulerState, SessionId};
 
-use crate::node::ContentId;
 use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, SimPendingWork, World};
 
@@ -267,16 +266,14 @@ impl World {
                 let holds = NodeMessage::Inventory { keys, listed: true };
                 self.send_to_scheduler(host, number, holds);
             }
-            SessionOutput::Found(content, found) => {
-                self.begin_window(host, content as ContentId, found)
-            }
-            SessionOutput::Owners(members) if !self.nodes[host as usize].has_room => {
+            SessionOutput::Owners(members) if self.plan.has_windows => {
                 self.nodes[host as usize].owners = split_owners(&members).0
             }
             // The model's hosts find each other and the schedulers by themselves.
             SessionOutput::Connect(..)
             | SessionOutput::Disconnect(_)
             | SessionOutput::Owners(_)
+            | SessionOutput::Found(..)
             | SessionOutput::Ping(..) => {}
         }
     }

@@ -39,7 +39,7 @@ impl World {
                 if self.nodes[host as usize].has_room {
                     self.begin_download(host, content, None, false);
                 } else {
-                    self.find_parents(host, content);
+                    self.begin_window(host, content, 0);
                 }
             }
             let downloads = &self.nodes[host as usize].downloads;
@@ -78,6 +78,7 @@ impl World {
                 vec![source.clone()]
             },
             held: restoring.clone(),
+            window: None,
             lease: lease.as_ref().map(|(_, lease)| LeaseClaim {
                 lease: lease.lease,
                 ranges: lease.ranges.clone(),
@@ -231,6 +232,9 @@ impl World {
             // The model only counts doubts: a liar would not check its copy.
             DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
             DownloadAction::MarkUntrusted => self.counts.untrusted += 1,
+            DownloadAction::Complete if !self.nodes[host as usize].has_room => {
+                self.leave_swarm(host, content, Outcome::Abandoned)
+            }
             DownloadAction::Complete => self.complete(host, content),
             DownloadAction::Fail(_) => self.download_failed(host, content),
         }
@@ -256,6 +260,7 @@ impl World {
             pieces,
             answered: None,
             got: 0,
+            sent_until: 0,
             transfer: None,
             holds_slot: false,
             active_at: self.queue.now,
@@ -263,9 +268,15 @@ impl World {
     }
 
     /// Tells each download of the host how many run concurrently.
-    fn report_download_count(&mut self, host: u32) {
+    pub(crate) fn report_download_count(&mut self, host: u32) {
         let downloads = &self.nodes[host as usize].downloads;
-        let count = u32::try_from(downloads.len()).unwrap_or(u32::MAX);
+        let count = u32::try_from(
+            downloads
+                .values()
+                .filter(|it| !it.task.held().is_full())
+                .count(),
+        )
+        .unwrap_or(u32::MAX);
         for content in downloads.keys().copied().collect::<Vec<_>>() {
             self.task_event(
                 host,
@@ -284,7 +295,7 @@ impl World {
         else {
             return;
         };
-        if download.cursor == Some(index) {
+        if node.has_room && download.cursor == Some(index) {
             let next = offer.held.end_of_run(index);
             if next < offer.held.pieces() {
                 self.move_cursor(host, content, next);
@@ -296,9 +307,6 @@ impl World {
     pub(crate) fn arrived(&mut self, host: u32, content: ContentId, index: u32, event: TaskEvent) {
         self.contents[usize::from(content)].holders.add(host, index);
         self.task_event(host, content, event);
-        if !self.nodes[host as usize].has_room {
-            self.move_window(host, content, index);
-        }
     }
 
     fn move_cursor(&mut self, host: u32, content: ContentId, piece: u32) {
@@ -325,21 +333,29 @@ impl World {
             self.todo.push_back(SimPendingWork::Input(host, failed));
             return self.begin_download(host, content, None, true);
         }
+        self.hold(host, content);
+        self.layer_pulled(host, content);
+    }
+
+    /// The host has all of the content on its disk.
+    pub(crate) fn hold(&mut self, host: u32, content: ContentId) {
+        let task = self.contents[usize::from(content)].task;
+        self.nodes[host as usize].stored.push(content);
+        for input in [
+            SessionInput::Held(vec![task]),
+            SessionInput::Leave(task, Outcome::Complete),
+        ] {
+            self.todo.push_back(SimPendingWork::Input(host, input));
+        }
+    }
+
+    pub(crate) fn layer_pulled(&mut self, host: u32, content: ContentId) {
         self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
         let before = node.wanted.len();
         node.wanted.retain(|wanted| *wanted != content);
         let last = before > 0 && node.wanted.is_empty();
         let is_pulling = node.started.is_some() && !node.failed;
-        if node.has_room {
-            node.stored.push(content);
-            for input in [
-                SessionInput::Held(vec![task]),
-                SessionInput::Leave(task, Outcome::Complete),
-            ] {
-                self.todo.push_back(SimPendingWork::Input(host, input));
-            }
-        }
         if last {
             self.nodes[host as usize].finished = Some(self.queue.now);
             self.ended(host);
@@ -348,20 +364,37 @@ impl World {
         }
     }
 
-    fn download_failed(&mut self, host: u32, content: ContentId) {
+    /// Ends a download that leaves no copy.
+    pub(crate) fn leave_swarm(&mut self, host: u32, content: ContentId, outcome: Outcome) {
         let task = self.contents[usize::from(content)].task;
         let node = &mut self.nodes[host as usize];
-        node.downloads.remove(&content);
+        let Some(download) = node.downloads.remove(&content) else {
+            return;
+        };
+        node.window_memory.release(content.into());
+        for (_, exchange) in download.exchanges {
+            self.close(exchange);
+        }
+        for followed in download.parents {
+            self.unfollow(host, followed.parent, content);
+        }
         self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
         let children = node.offers.remove(&content);
         for child in children.into_iter().flat_map(|offer| offer.children) {
             let failure = Some(darner_proto::scheduler::FailureKind::Slow);
+            self.unwatch(host, content, child.child);
             let ended = SimEvent::Ended(child.child, host, content, failure);
             self.queue.after(self.latency(host, child.child), ended);
         }
-        let failed = SessionInput::Leave(task, Outcome::Failed);
-        self.todo.push_back(SimPendingWork::Input(host, failed));
+        self.todo.push_back(SimPendingWork::Input(
+            host,
+            SessionInput::Leave(task, outcome),
+        ));
+    }
+
+    fn download_failed(&mut self, host: u32, content: ContentId) {
+        self.leave_swarm(host, content, Outcome::Failed);
         let node = &mut self.nodes[host as usize];
         if node.wanted.contains(&content) && !node.failed {
             node.failed = true;

@@ -54,6 +54,8 @@ pub(crate) struct Exchange {
     /// The piece being received, and its bytes so far.
     pub(crate) piece: u32,
     pub(crate) got: u64,
+    /// Upstream sends the pieces before this one. Later ones wait for room in a window.
+    pub(crate) sent_until: u32,
     pub(crate) transfer: Option<TransferId>,
     /// It has one of the parent's upload slots.
     pub(crate) holds_slot: bool,

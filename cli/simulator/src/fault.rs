@@ -37,6 +37,8 @@ pub(crate) enum SimFault {
     Boasters(f64),
     /// A share has no room, and passes its layers through.
     Full(f64),
+    /// The clients of a share read at this rate from windows.
+    SlowClients(f64, u64),
     /// The scheduler restarts without memory.
     Scheduler(Duration),
     Seed(Duration),
@@ -57,6 +59,7 @@ pub(crate) enum SimNodeFault {
     Disk(Duration),
     /// Its process stands still for this long.
     Freeze(Duration),
+    DiskFills,
     Restart,
 }
 
@@ -116,7 +119,16 @@ impl FromStr for SimFault {
             "zone" => Self::Zone(SimZoneFault::Die(parse_time(moment()?)?)),
             "liars" => Self::Liars(share()?),
             "boasters" => Self::Boasters(share()?),
+            "full" if when.is_some() => Self::Node(
+                SimNodeFault::DiskFills,
+                Some(share()?),
+                parse_time(moment()?)?,
+            ),
             "full" => Self::Full(share()?),
+            "slow-clients" => {
+                let (share, rate) = how.split_once('*').unwrap_or((how, "1MB/s"));
+                Self::SlowClients(parse_share(share)?, crate::scenario::parse_rate(rate)?)
+            }
             "scheduler" => Self::Scheduler(parse_time(moment()?)?),
             "seed" => Self::Seed(parse_time(moment()?)?),
             "upstream" => Self::Upstream(parse_time(moment()?)?),
@@ -133,7 +145,7 @@ impl FromStr for SimFault {
             "restart" => Self::Node(SimNodeFault::Restart, hosts()?, parse_time(moment()?)?),
             _ => {
                 return Err(format!(
-                    "\"{kind}\" is none of die, leave, slow, slow-zone, zone, liars, boasters, full, scheduler, seed, upstream, pause, route, disk, freeze, restart"
+                    "\"{kind}\" is none of die, leave, slow, slow-zone, zone, liars, boasters, full, slow-clients, scheduler, seed, upstream, pause, route, disk, freeze, restart"
                 ));
             }
         };
@@ -207,6 +219,7 @@ impl World {
                     (None, _) => {}
                     (Some(host), SimNodeFault::Disk(lasts)) => self.stall_disk(host, lasts),
                     (Some(host), SimNodeFault::Freeze(lasts)) => self.freeze(host, lasts),
+                    (Some(host), SimNodeFault::DiskFills) => self.fill_disk(host),
                     (Some(host), SimNodeFault::Restart) => self.stop_for_restart(host),
                 }
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use darner_mirror_exchange::download::DownloadState;
 use darner_mirror_exchange::parallelism::ReadParallelism;
+use darner_mirror_exchange::window_memory::WindowShares;
 use darner_mirror_swarm::sessions::Sessions;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
@@ -133,10 +134,10 @@ pub(crate) struct SimNode {
     pub(crate) behaviour: SimBehaviour,
     pub(crate) gone: Option<SimDeparture>,
     pub(crate) has_room: bool,
-    /// Kept only by a host without room.
     pub(crate) owners: Vec<Host>,
-    /// How often a scheduler has found no node for a private layer.
-    pub(crate) empty_finds: BTreeMap<ContentId, u32>,
+    pub(crate) window_memory: WindowShares,
+    /// How fast its clients read from windows.
+    pub(crate) client_rate: Option<u64>,
     pub(crate) is_restarting: bool,
     pub(crate) frozen_until: Time,
     pub(crate) disk_stalled_until: Time,
@@ -176,6 +177,11 @@ pub(crate) struct Download {
     pub(crate) signers: Vec<u32>,
     /// The piece the client reads, if one reads in order.
     pub(crate) cursor: Option<u32>,
+    /// For a window: where its client began, whether that is reading a piece, and what task and children were last told.
+    pub(crate) first_piece: u32,
+    pub(crate) is_client_busy: bool,
+    pub(crate) window_length: u32,
+    pub(crate) has_slow_client: bool,
     /// A corrupt piece was accepted.
     pub(crate) tainted: bool,
     pub(crate) received: u64,
@@ -259,6 +265,10 @@ impl Download {
             exchanges: Vec::new(),
             signers: Vec::new(),
             cursor: None,
+            first_piece: 0,
+            is_client_busy: false,
+            window_length: 0,
+            has_slow_client: false,
             tainted: false,
             received: 0,
             wake: Time::MAX,

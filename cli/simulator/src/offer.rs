@@ -7,6 +7,7 @@ use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
 use darner_mirror_exchange::uploads::{UploadChildId, UploadEvent as Upload};
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use darner_proto::scheduler::FailureKind;
 use darner_proto::timeouts;
 
@@ -28,6 +29,7 @@ pub(crate) struct SimAvailabilityFrame {
     received: u64,
     complete: bool,
     reader: SimReaderNews,
+    position: Option<DownloadPosition>,
 }
 
 impl World {
@@ -70,7 +72,7 @@ impl World {
             return;
         };
         let mut announced = offer.held.clone();
-        let full = announced.is_full();
+        let full = announced.is_full() && !self.is_window(parent, content);
         let mut unannounced = Vec::new();
         if let Some((withheld, until)) = self.withheld(parent, content, child) {
             unannounced = withheld.iter().collect();
@@ -83,10 +85,16 @@ impl World {
             offer.children.push(Follower { child, unannounced });
         }
         let frame = Rc::new(SimAvailabilityFrame {
-            complete: announced.is_full(),
+            complete: full && announced.is_full(),
             ..self.new_frame(parent, content, announced.runs())
         });
         self.send_frame(child, parent, content, frame);
+    }
+
+    /// The stream of a window never completes, since it may yet drop pieces.
+    fn is_window(&self, host: u32, content: ContentId) -> bool {
+        let node = &self.nodes[host as usize];
+        !node.has_room && node.downloads.contains_key(&content)
     }
 
     fn send_frame(
@@ -114,6 +122,17 @@ impl World {
             received: node.downloads.get(&content).map_or(1, |one| one.received),
             complete: false,
             reader: self.reader_news(parent, content),
+            position: node
+                .downloads
+                .get(&content)
+                .filter(|_| self.plan.has_windows)
+                .map(|it| {
+                    it.task
+                        .window()
+                        .map_or(DownloadPosition::of_file(it.task.held()), |window| {
+                            window.position
+                        })
+                }),
             available,
         }
     }
@@ -160,7 +179,7 @@ impl World {
         let mut fresh = std::mem::take(&mut offer.fresh);
         fresh.sort_unstable();
         let children = std::mem::take(&mut offer.children);
-        let full = offer.held.is_full();
+        let full = offer.held.is_full() && !self.is_window(host, content);
         let common = Rc::new(SimAvailabilityFrame {
             complete: full,
             ..self.new_frame(host, content, runs(&fresh))
@@ -228,7 +247,9 @@ impl World {
     /// Whether the child has all pieces of the frame, so that its task would ignore it.
     fn knows(&self, child: u32, content: ContentId, frame: &SimAvailabilityFrame) -> bool {
         let holders = &self.contents[usize::from(content)].holders;
-        !frame.available.is_empty() && holders.has_all(child, &frame.available)
+        frame.position.is_none()
+            && !frame.available.is_empty()
+            && holders.has_all(child, &frame.available)
     }
 
     /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every child for every piece
@@ -298,7 +319,12 @@ impl World {
             return;
         };
         parents[at].active_at = now;
-        download.reader.merge(frame.reader);
+        if frame
+            .position
+            .is_none_or(|it| it.first_kept <= download.task.held().end_of_run(0))
+        {
+            download.reader.merge(frame.reader);
+        }
         let clock = download.clock(now);
         let Download {
             task,
@@ -321,7 +347,15 @@ impl World {
             received_bytes: frame.received,
             reader: frame.reader.report(now),
         };
-        let actions = task.apply(clock, offered);
+        let moved = frame.position.map(|position| TaskEvent::ParentMoved {
+            parent: parents[at].id.clone(),
+            position,
+        });
+        let actions = moved
+            .into_iter()
+            .chain([offered])
+            .flat_map(|event| task.apply(clock, event))
+            .collect();
         let ended = frame.complete.then(|| parents.swap_remove(at).id);
         self.task_decided(child, content, actions);
         if let Some(parent) = ended {
@@ -359,7 +393,7 @@ impl World {
         self.unwatch(parent, content, child);
     }
 
-    fn unwatch(&mut self, host: u32, content: ContentId, child: u32) {
+    pub(crate) fn unwatch(&mut self, host: u32, content: ContentId, child: u32) {
         let task = self.contents[usize::from(content)].task;
         let child = UploadChildId(u64::from(child));
         self.upload_event(host, Upload::Unwatched { child, task });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::SimScenario;
-use crate::fault::SimFault;
+use crate::fault::{SimFault, SimNodeFault};
 use crate::queue::SimRng;
 
 /// A scheduler grants no lease for this long after its start; pulls begin a little later.
@@ -28,6 +28,9 @@ pub(crate) struct SimPlan {
     pub(crate) slots: u32,
     pub(crate) ranges: bool,
     pub(crate) is_private: bool,
+    pub(crate) has_containerd: bool,
+    /// Whether any host is without room at some time.
+    pub(crate) has_windows: bool,
     pub(crate) in_order: bool,
     /// Layers that a host pulls at a time.
     pub(crate) layers_in_parallel: usize,
@@ -73,6 +76,13 @@ impl SimPlan {
             slots: args.upload_slots,
             ranges: !args.no_ranges,
             is_private: args.private,
+            has_containerd: args.containerd,
+            has_windows: args.fault.iter().any(|fault| {
+                matches!(
+                    fault,
+                    SimFault::Full(_) | SimFault::Node(SimNodeFault::DiskFills, ..)
+                )
+            }),
             in_order: args.in_order,
             layers_in_parallel: args.layers_at_once.map_or(layers, usize::from).max(1),
             latency: (crate::queue::nanos(near), crate::queue::nanos(far)),
@@ -116,7 +126,7 @@ impl SimPlan {
         } else {
             self.seeds as f64
         };
-        let mut further_copies = 0.0;
+
         for fault in &self.faults {
             match fault {
                 SimFault::Die(share, ..) | SimFault::Leave(share, ..) => {
@@ -126,16 +136,13 @@ impl SimPlan {
                 SimFault::Slow(share, part) => uploaders -= share * (1.0 - part),
                 SimFault::Liars(share) => uploaders -= share,
                 SimFault::Boasters(share) => uploaders -= share,
-                SimFault::Full(share) => {
-                    uploaders -= share;
-                    // Such a host may read upstream for itself.
-                    further_copies = self.upstream as f64;
-                }
                 SimFault::Seed(_) => seeds -= 1.0,
                 SimFault::Scheduler(_)
                 | SimFault::Upstream(_)
                 | SimFault::Pause(..)
                 | SimFault::Route(_)
+                | SimFault::Full(_)
+                | SimFault::SlowClients(..)
                 | SimFault::Zone(_)
                 | SimFault::Node(..) => {}
             }
@@ -147,7 +154,7 @@ impl SimPlan {
         } else {
             (self.upstream as f64).min(peers * down)
         };
-        let capacity = seeds.max(0.0) * up + peers * uploaders.max(0.0) * up + further_copies;
+        let capacity = seeds.max(0.0) * up + peers * uploaders.max(0.0) * up;
         let source = self.bytes() as f64 / entry;
         if self.holders >= self.images {
             let copies = (peers - self.holders as f64) * downloaders;

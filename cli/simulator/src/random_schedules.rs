@@ -17,7 +17,7 @@ use crate::tests::{number, run};
 
 const DEFAULT_RUNS: u64 = 12;
 /// Each has found a fault, and is part of every run.
-const TELLING_SEEDS: [u64; 2] = [259, 446];
+const TELLING_SEEDS: [u64; 3] = [226, 259, 446];
 /// The pieces that may be read twice. A trial cancels several parallel requests, and each loses a part of a piece.
 const SPARE_PIECES_PER_LAYER: u64 = 4;
 const SPARE_PIECES_PER_FAULT: u64 = 2;
@@ -31,8 +31,7 @@ struct Schedule {
     layers: u64,
     faults: u64,
     peers: u64,
-    /// The peers without room.
-    windows: u64,
+
     /// About how long the pull takes without faults.
     seconds: u64,
 }
@@ -58,7 +57,7 @@ impl Schedule {
             layers,
             faults: 0,
             peers,
-            windows: 0,
+
             seconds,
         };
         if schedule.rng.below(5) == 0 {
@@ -72,7 +71,21 @@ impl Schedule {
         let mut schedule = Self::new(seed);
         let percent = [25, 50, 100, 100][schedule.rng.below(4) as usize];
         write!(schedule.flags, " --fault full={percent}%").unwrap();
-        schedule.windows = (schedule.peers * percent + 50) / 100;
+
+        if schedule.rng.below(2) == 0 {
+            schedule.flags.push_str(" --containerd");
+        }
+        if schedule.rng.below(3) == 0 {
+            write!(
+                schedule.flags,
+                " --fault slow-clients=30%*{}B/s",
+                schedule.size / schedule.seconds / 3
+            )
+            .unwrap();
+        }
+        if percent < 100 && schedule.rng.below(2) == 0 {
+            schedule.add("full=50%", 0);
+        }
         schedule
     }
 
@@ -81,16 +94,19 @@ impl Schedule {
         self
     }
 
-    /// A node without room reads for itself what no seed has read: it does not learn which mirrors had a lease, and are trusted.
-    /// Of a private layer, it reads what no node with room has begun.
+    /// Without a seed, a node may fall behind all windows, or need what a cancelled download had. It then reads that again.
     fn copies(&self) -> u64 {
-        let only_seeds_read = self.windows == self.peers
-            && !self.flags.contains("--seeds 0")
-            && !self.flags.contains("--private");
-        if only_seeds_read {
+        let has = |flag| self.flags.contains(flag);
+        let seed_stores = !has("--seeds 0") && !has("--private");
+        let stay_together = has("--join 0s") && self.faults == 0 && !has("slow-clients");
+        // Without ranges, the successor of a reader with a slow client begins at the first byte.
+        let is_kept = has("--containerd")
+            && !has("full=50%@")
+            && !(has("--no-ranges") && has("slow-clients"));
+        if !has("full=") || seed_stores || stay_together || is_kept {
             1
         } else {
-            self.peers.min(1 + self.windows)
+            self.peers + u64::from(has("full=50%@"))
         }
     }
 
@@ -213,8 +229,7 @@ fn every_node_that_can_reach_upstream_finishes() {
         let (waits, breaks) = (schedule.rng.below(3), 1 + schedule.rng.below(3));
         schedule.add_some(&WAITS, waits);
         schedule.add_some(&BREAKS, breaks);
-        // A node without room cannot complain of a slow seed, so it would finish only after the simulation's timeout.
-        if schedule.rng.below(4) == 0 && schedule.windows == 0 {
+        if schedule.rng.below(4) == 0 {
             schedule.flags.push_str(" --fault route=20kB/s");
         }
         if run(&schedule.flags).is_complete() {

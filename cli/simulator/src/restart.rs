@@ -31,6 +31,7 @@ impl World {
         node.gone = None;
         node.uploader = Uploader::new(self.plan.slots);
         node.sessions = Sessions::default();
+        node.window_memory = Default::default();
         node.sessions
             .apply(SessionInput::Schedulers(self.control_plane.view()));
         for content in &node.stored {

@@ -55,6 +55,9 @@ pub struct SimScenario {
     /// The images are private, and the seeds have no credentials for them
     #[arg(long)]
     pub(crate) private: bool,
+    /// Nodes without room also serve their layers from containerd's files
+    #[arg(long)]
+    pub(crate) containerd: bool,
     /// Zones, with the same number of nodes
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) zones: u16,

@@ -70,6 +70,7 @@ impl World {
             SimEvent::Begin(host)
             | SimEvent::Tick(host)
             | SimEvent::Wake(host, _)
+            | SimEvent::ClientRead(host, _)
             | SimEvent::OpenSession(host, _)
             | SimEvent::Input(host, _)
             | SimEvent::Subscribe { parent: host, .. }

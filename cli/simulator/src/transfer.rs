@@ -74,7 +74,11 @@ impl World {
     pub(crate) fn send_run(&mut self, parent: u32, id: ExchangeId, pieces: Range<u32>) {
         let offers = &self.nodes[parent as usize].offers;
         let exchange = self.exchanges.get_mut(id);
-        let Some(exchange) = exchange.filter(|one| offers.contains_key(&one.content)) else {
+        let Some(exchange) = exchange.filter(|one| {
+            offers
+                .get(&one.content)
+                .is_some_and(|offer| offer.held.contains(pieces.start))
+        }) else {
             // The child has hung up, or what it waits for is no longer there.
             self.refuse(id, FailureKind::NotHeld);
             let request = id.number();
@@ -120,9 +124,9 @@ impl World {
         {
             let (content, pieces) = (exchange.content, exchange.pieces.clone());
             let request = id.number();
-            // Only a source tracks how many copies of its pieces it has sent.
+            // Only sources and windows track which pieces they have sent.
             let offer = self.nodes[parent as usize].offers.get(&content);
-            if offer.is_some_and(|offer| offer.source) {
+            if offer.is_some_and(|offer| offer.source) || !self.nodes[parent as usize].has_room {
                 self.task_event(parent, content, TaskEvent::Copied { pieces });
             }
             self.upload_event(parent, Upload::Sent { request });

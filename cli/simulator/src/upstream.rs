@@ -89,16 +89,37 @@ impl World {
             exchange.pieces = 0..geometry.pieces();
             exchange.piece = 0;
         }
-        let pieces = exchange.pieces.clone();
-        exchange.answered = Some(now);
-        let bytes = geometry.bytes_of_run(pieces.start, pieces.end - pieces.start);
-        let ends = (self.route_of(child), child);
-        let bytes = bytes.end - bytes.start;
-        let transfer = self.network.send(&mut self.queue, ends, bytes, 0);
-        self.exchanges.carry(id, transfer);
+        (exchange.answered, exchange.sent_until) = (Some(now), exchange.piece);
+        self.continue_read(id);
         self.counts.upstream_requests += 1;
         self.nodes[child as usize].upstream.answered();
         self.task_event(child, content, TaskEvent::ReadAnswered { read, ranged });
+    }
+
+    /// Sends as much of a response as there is room for, once its earlier part has arrived.
+    pub(crate) fn continue_read(&mut self, id: ExchangeId) -> Option<()> {
+        let read = self.exchanges.get_mut(id).filter(|it| {
+            it.parent.is_none() && it.answered.is_some() && it.piece == it.sent_until
+        })?;
+        let (child, content) = (read.child, read.content);
+        let window = self.nodes[child as usize]
+            .downloads
+            .get(&content)
+            .and_then(|it| it.task.window());
+        let end = read
+            .pieces
+            .end
+            .min(window.map_or(u32::MAX, |it| it.in_memory.end));
+        read.sent_until = Some(end).filter(|end| *end > read.piece)?;
+        let bytes = self.contents[usize::from(content)]
+            .geometry
+            .bytes_of_run(read.piece, end - read.piece);
+        let ends = (self.route_of(child), child);
+        let transfer = self
+            .network
+            .send(&mut self.queue, ends, bytes.end - bytes.start, 0);
+        self.exchanges.carry(id, transfer);
+        Some(())
     }
 
     /// The link that all hosts share to upstream. It comes after those of the hosts, and before the seeds' own.

@@ -1,106 +1,222 @@
-//! Hosts without room, whose downloads go into windows.
+//! Hosts without room, whose downloads go into windows, and their clients.
 
-use std::time::Duration;
-
-use darner_mirror_exchange::download::{DownloadEvent, DownloadState, WindowLength, WindowPlan};
+use darner_mirror_exchange::download::{
+    DownloadAction, DownloadEvent, DownloadState, WindowPlan, WindowRole,
+};
+use darner_mirror_exchange::window_memory::WindowClaim;
 use darner_mirror_swarm::sessions::SessionInput;
-use darner_proto::id::{Host, Role};
-use darner_proto::piece_map::trusted_hosts;
 use darner_proto::piece_set::PieceSet;
-use darner_proto::scheduler::{Parent, WantedNodes};
+use darner_proto::scheduler::{Join, Outcome};
 
-use crate::node::{ContentId, Download};
-use crate::queue::nanos;
+use crate::node::{ContentId, Download, SimOffer};
 use crate::world::{SimEvent, SimPendingWork, World};
 
 impl World {
-    pub(crate) fn find_parents(&mut self, host: u32, content: ContentId) {
-        let find = self.find(content);
-        self.todo.push_back(SimPendingWork::Input(host, find));
-    }
-
-    fn find(&self, content: ContentId) -> SessionInput {
-        SessionInput::Find {
-            request: content.into(),
-            key: self.contents[usize::from(content)].task,
-            wanted: WantedNodes::HoldersAndDownloads,
-        }
-    }
-
-    /// The scheduler has answered [`World::find_parents`].
-    pub(crate) fn begin_window(&mut self, host: u32, content: ContentId, found: Vec<Host>) {
-        let node = &mut self.nodes[host as usize];
-        if node.gone.is_some()
-            || node.downloads.contains_key(&content)
-            || !node.wanted.contains(&content)
-        {
-            return;
-        }
-        let finds = node.empty_finds.remove(&content).unwrap_or(0) + 1;
-        if self.plan.is_private && found.is_empty() && finds < WindowPlan::PRIVATE_FINDS {
-            node.empty_finds.insert(content, finds);
-            let retry = SimEvent::Input(host, Box::new(self.find(content)));
-            return self
-                .queue
-                .after(nanos(WindowPlan::PRIVATE_FIND_INTERVAL), retry);
-        }
-        let node = &self.nodes[host as usize];
-        let seeds = node.owners.iter().filter(|owner| owner.role == Role::Seed);
-        let signers = trusted_hosts(seeds, node.owners.iter().chain(&found));
-        let signers = signers
-            .filter_map(|signer| self.number_of(&signer.id))
-            .collect();
+    /// The client asks for the pieces from `first` on.
+    pub(crate) fn begin_window(&mut self, host: u32, content: ContentId, first: u32) {
         let described = &mut self.contents[usize::from(content)];
         described.reset_host(host);
-        let geometry = described.geometry;
-        let held = PieceSet::empty(geometry.pieces());
-        let origins = vec![described.source.clone().into()];
+        let (id, geometry, source) = (described.task, described.geometry, described.source.clone());
+        let (node, none) = (
+            &mut self.nodes[host as usize],
+            PieceSet::empty(geometry.pieces()),
+        );
         let mut task = DownloadState::new(
-            Duration::ZERO,
-            described.task,
+            Default::default(),
+            id,
             node.host.id.clone(),
-            held,
+            none.clone(),
             geometry,
-            origins,
+            vec![source.clone().into()],
         );
         task.set_location(&node.host);
-        let actions = task.start_in_window(WindowPlan {
-            pieces: 0..geometry.pieces(),
-            length: WindowLength::of(geometry),
-            parents: found
-                .into_iter()
-                .map(|host| Parent {
-                    host,
-                    complete: false,
-                })
-                .collect(),
+        let pieces = first..geometry.pieces();
+        // The model has no queue for memory.
+        let length = node
+            .window_memory
+            .claim(
+                content.into(),
+                WindowClaim::first(geometry, &pieces),
+                u64::MAX,
+            )
+            .max(1);
+        let mut actions: Vec<DownloadAction> = task.start_in_window(WindowPlan {
+            role: WindowRole::Member,
+            pieces,
+            length,
+            parents: Vec::new(),
             owners: node.owners.clone(),
-            needs_parent: false,
+            can_store: false,
         });
-        let download = Download {
-            signers,
-            cursor: Some(0),
-            ..Download::new(task, self.queue.now)
+        actions.extend(task.apply(
+            Default::default(),
+            DownloadEvent::WindowBacked(self.plan.has_containerd),
+        ));
+        let join = Join {
+            task: id,
+            size: geometry.size(),
+            repositories: Vec::from_iter((!self.plan.is_private).then_some(source)),
+            held: task.held().clone(),
+            lease: None,
+            window: task.window().map(|window| window.position),
         };
-        self.nodes[host as usize]
-            .downloads
-            .insert(content, download);
+        node.downloads.insert(
+            content,
+            Download {
+                cursor: Some(first),
+                first_piece: first,
+                window_length: length,
+                ..Download::new(task, self.queue.now)
+            },
+        );
+        node.offers.insert(content, SimOffer::new(none, false));
+        self.todo
+            .push_back(SimPendingWork::Input(host, SessionInput::Join(join)));
         self.task_decided(host, content, actions);
+        self.report_download_count(host);
     }
 
-    /// The client reads all that it can, after the piece `index` has arrived.
-    pub(crate) fn move_window(&mut self, host: u32, content: ContentId, index: u32) {
-        let Some(download) = self.nodes[host as usize].downloads.get_mut(&content) else {
-            return;
-        };
-        let length = WindowLength::of(self.contents[usize::from(content)].geometry);
-        let piece = Some(download.task.held().end_of_run(0));
-        let before = std::mem::replace(&mut download.cursor, piece).unwrap_or(0);
+    /// Applies the window's extent, and lets its client read. Runs after each event of the download.
+    pub(crate) fn follow_window(&mut self, host: u32, content: ContentId) -> Option<()> {
+        let geometry = self.contents[usize::from(content)].geometry;
+        let node = &mut self.nodes[host as usize];
+        let download = node.downloads.get_mut(&content)?;
+        let window = download.task.window()?;
+        node.offers
+            .get_mut(&content)?
+            .held
+            .remove_range(0..window.position.first_kept);
+        if !download.is_client_busy
+            && download
+                .cursor
+                .is_some_and(|piece| download.task.held().contains(piece))
+        {
+            download.is_client_busy = true;
+            let takes = node
+                .client_rate
+                .map_or(0, |rate| geometry.piece_length() * 1_000_000_000 / rate);
+            self.queue.after(takes, SimEvent::ClientRead(host, content));
+        }
+        let length = node
+            .window_memory
+            .claim(content.into(), WindowClaim::of(geometry, &window), u64::MAX)
+            .max(1);
+        let is_resized = std::mem::replace(&mut download.window_length, length) != length;
+        let is_slow = window.position.has_slow_client;
+        let is_news = std::mem::replace(&mut download.has_slow_client, is_slow) != is_slow;
+        for (_, exchange) in download.exchanges.clone() {
+            self.continue_read(exchange);
+        }
+        if is_resized {
+            self.task_event(host, content, DownloadEvent::WindowLength(length));
+        }
+        if is_news {
+            self.frame(host, content, true);
+        }
+        Some(())
+    }
+
+    /// The client has read one more piece.
+    pub(crate) fn client_read(&mut self, host: u32, content: ContentId) -> Option<()> {
+        let download = self.nodes[host as usize]
+            .downloads
+            .get_mut(&content)
+            .filter(|it| it.is_client_busy)?;
+        let read = download.cursor?;
         assert!(
-            index < length.end_at(before),
-            "a piece has arrived beyond the window"
+            download.task.window()?.in_memory.contains(&read),
+            "the client's piece is not in memory"
         );
-        let reader = DownloadState::WINDOW_READER;
-        self.task_event(host, content, DownloadEvent::Cursor { reader, piece });
+        let piece = Some(read + 1).filter(|next| *next < download.task.held().pieces());
+        (download.cursor, download.is_client_busy) = (piece, false);
+        let is_kept = self.plan.has_containerd && download.first_piece == 0;
+        self.task_event(
+            host,
+            content,
+            DownloadEvent::Cursor {
+                reader: DownloadState::WINDOW_READER,
+                piece,
+            },
+        );
+        if piece.is_none() {
+            if is_kept {
+                self.keep_in_runtime(host, content);
+            }
+            self.layer_pulled(host, content);
+        }
+        Some(())
+    }
+
+    fn keep_in_runtime(&mut self, host: u32, content: ContentId) {
+        let node = &mut self.nodes[host as usize];
+        node.downloads.remove(&content);
+        node.window_memory.release(content.into());
+        self.hold(host, content);
+        self.frame(host, content, true);
+    }
+
+    /// The store cancels the host's downloads, and their clients resume.
+    pub(crate) fn fill_disk(&mut self, host: u32) {
+        if !std::mem::take(&mut self.nodes[host as usize].has_room) {
+            return;
+        }
+        let downloads = self.nodes[host as usize].downloads.iter();
+        let running: Vec<_> = downloads
+            .map(|(content, it)| (*content, it.cursor.unwrap_or(0)))
+            .collect();
+        for (content, first) in running {
+            self.leave_swarm(host, content, Outcome::Failed);
+            self.begin_window(host, content, first);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::{number, run};
+
+    /// The median seconds, and the copies from upstream.
+    fn pull(flags: &str) -> (f64, f64) {
+        let report = run(&format!(
+            "--in-order --peers 6 --seeds 2 --size 320MB --link 50MB/s {flags}"
+        ));
+        assert!(report.is_complete(), "{flags}");
+        (
+            number(&report, "/completion_s/p50"),
+            number(&report, "/upstream_ratio"),
+        )
+    }
+
+    #[test]
+    fn full_nodes_are_nearly_as_fast_as_nodes_with_room_and_read_one_copy() {
+        for image in [
+            "--layers 3",
+            "--private --join 500ms",
+            "--private --join 5s --containerd",
+        ] {
+            let ((usual, _), (full, copies)) =
+                (pull(image), pull(&format!("{image} --fault full=100%")));
+            assert!(
+                full <= 1.25 * usual && copies <= 1.01,
+                "{image}: {full} s for {usual}, {copies} copies"
+            );
+        }
+    }
+
+    #[test]
+    fn a_slow_client_holds_up_no_other_node_and_costs_one_copy_at_most() {
+        for (runtime, most) in [("", 2.1), ("--containerd", 1.1)] {
+            let flags = format!("--private --fault full=100% {runtime}");
+            let (usual, _) = pull(&flags);
+            for seed in 1..=6 {
+                let (seconds, copies) = pull(&format!(
+                    "{flags} --seed {seed} --fault slow-clients=17%*5MB/s"
+                ));
+                assert!(
+                    seconds <= usual + 2.5 && copies <= most,
+                    "{runtime} {seed}: {seconds} s for {usual}, {copies} copies"
+                );
+            }
+        }
     }
 }

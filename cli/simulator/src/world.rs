@@ -29,6 +29,8 @@ pub(crate) enum SimEvent {
     Tick(u32),
     /// A download has asked to be woken.
     Wake(u32, ContentId),
+    /// A client has read a piece from its window.
+    ClientRead(u32, ContentId),
     SchedulerTick(SchedulerNumber),
     /// A scheduler that is behind goes on.
     SchedulerCatchUp(SchedulerNumber),
@@ -79,6 +81,7 @@ impl From<SimLinkEvent> for SimEvent {
 #[derive(Debug)]
 pub(crate) enum SimPendingWork {
     Task(u32, ContentId, DownloadAction),
+    Window(u32, ContentId),
     Session(u32, SessionOutput),
     Input(u32, SessionInput),
 }
@@ -130,6 +133,7 @@ impl World {
                 None => {}
             },
             SimEvent::Begin(host) => self.begin(host),
+            SimEvent::ClientRead(host, content) => drop(self.client_read(host, content)),
             SimEvent::Tick(host) => self.tick(host),
             SimEvent::Wake(host, content) => self.wake(host, content),
             SimEvent::SchedulerTick(number) => self.scheduler_tick(number),
@@ -169,6 +173,7 @@ impl World {
     fn carry_out(&mut self, todo: SimPendingWork) {
         match todo {
             SimPendingWork::Task(host, content, action) => self.do_task(host, content, action),
+            SimPendingWork::Window(host, content) => drop(self.follow_window(host, content)),
             SimPendingWork::Session(host, output) => self.do_session(host, output),
             SimPendingWork::Input(host, input) if self.is_frozen(host) => {
                 let thaw = self.nodes[host as usize].frozen_until;
@@ -215,7 +220,7 @@ impl World {
             }
         }
         // When the timer is due, a busy parent can be asked again.
-        let saturated_until = if download.task.is_saturated() {
+        let saturated_until = if !self.plan.has_windows && download.task.is_saturated() {
             download.wake
         } else {
             0
@@ -229,6 +234,9 @@ impl World {
         let todo = actions.into_iter();
         self.todo
             .extend(todo.map(|action| SimPendingWork::Task(host, content, action)));
+        if !self.nodes[host as usize].has_room {
+            self.todo.push_back(SimPendingWork::Window(host, content));
+        }
     }
 
     /// Fires the download's timer. Superseded timers are ignored.

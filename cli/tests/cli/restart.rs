@@ -94,6 +94,7 @@ fn join(task: TaskId, held: PieceSet) -> Join {
         }],
         held,
         lease: None,
+        window: None,
     }
 }
 

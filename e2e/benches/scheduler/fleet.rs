@@ -200,6 +200,7 @@ impl Fleet {
             repositories: Vec::new(),
             held,
             lease: None,
+            window: None,
         };
         self.send(node, &NodeMessage::Join(join)).await
     }
@@ -231,6 +232,8 @@ impl Fleet {
                 queued: false,
                 wait: None,
                 is_complaint: false,
+                window: None,
+                stuck_at: None,
             };
             self.send(node, &NodeMessage::Progress(progress)).await?;
             self.nodes[node].pieces += run;

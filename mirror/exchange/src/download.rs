@@ -52,7 +52,7 @@ use report::{ProgressReporter, ReportedStatus};
 pub use upstream::LaterRequests;
 use upstream::{OwnRead, UpstreamReader};
 use window::DownloadWindow;
-pub use window::{WindowLength, WindowPlan};
+pub use window::{WindowExtent, WindowPlan, WindowRole};
 
 /// A longer gap between two events means that this process was paused. The download's clock skips the rest: the silence of
 /// other nodes in that time is no evidence.
@@ -82,6 +82,8 @@ pub struct DownloadState {
     /// The scheduler's verdict that no node can deliver, while this node tries upstream nevertheless.
     no_source: Option<ReturnReason>,
     reporter: ProgressReporter,
+    /// The next piece that the download needs, and since when.
+    needed: (u32, Duration),
     ended: bool,
 }
 
@@ -110,8 +112,17 @@ impl DownloadCore {
         self.last_number
     }
 
+    /// The first missing piece that a client waits for, or else the first of all.
+    fn next_needed(&self) -> u32 {
+        self.demand
+            .awaited()
+            .iter()
+            .next()
+            .unwrap_or_else(|| self.first_missing())
+    }
+
     fn report(&mut self, input: SessionInput) {
-        if self.window.is_none() {
+        if !self.is_guest() {
             self.out.push(DownloadAction::Report(input));
         }
     }
@@ -151,6 +162,7 @@ impl DownloadState {
             fallback: None,
             no_source: None,
             reporter: ProgressReporter::new(&core),
+            needed: (0, now),
             ended: false,
             core,
         }
@@ -233,7 +245,9 @@ impl DownloadState {
 
     /// What it waits for as a reader; `None` if it has nothing to read.
     pub fn reader_wait(&self) -> Option<WaitCause> {
-        let cause = if self.upstream.is_reading() {
+        let cause = if self.core.is_window_full() {
+            WaitCause::Client
+        } else if self.upstream.is_reading() {
             self.own_wait.unwrap_or(WaitCause::Registry)
         } else if self.core.demand.is_paused() {
             WaitCause::Limit
@@ -250,7 +264,9 @@ impl DownloadState {
             DownloadActivity::Restoring
         } else if self.upstream.has_duty() && self.core.demand.is_paused() {
             DownloadActivity::ReadPaused
-        } else if self.upstream.has_duty() && self.upstream.waits_for_children(&self.core) {
+        } else if self.upstream.has_duty()
+            && (self.upstream.waits_for_children(&self.core) || self.core.is_window_full())
+        {
             DownloadActivity::AwaitingChildren
         } else if self.exchange.has_requests() || self.core.is_window_full() {
             DownloadActivity::Fetching
@@ -284,8 +300,30 @@ impl DownloadState {
         }
         let core = &mut self.core;
         core.now = now;
+        if let Some(window) = &mut core.window {
+            window.observe(now, &event);
+        }
         match event {
+            DownloadEvent::Followed { has_children } => self.upstream.lead.followed(has_children),
+            DownloadEvent::Cursor { reader, piece } => {
+                core.demand.move_cursor(&core.held, reader, piece)
+            }
+            DownloadEvent::WindowLength(_) | DownloadEvent::WindowBacked(_) => {}
+            _ if core.held.is_full() => {}
             DownloadEvent::Scheduler(event) => self.scheduler_event(event),
+            DownloadEvent::ParentMoved { parent, position } => {
+                self.exchange.parent_moved(core, &parent, position)
+            }
+            DownloadEvent::Offered {
+                parent,
+                available,
+                runs,
+                received_bytes,
+                ..
+            } if self.exchange.is_ahead(core, &parent) => {
+                self.exchange
+                    .offered(core, &parent, &available, runs, received_bytes);
+            }
             DownloadEvent::Offered {
                 parent,
                 available,
@@ -304,8 +342,8 @@ impl DownloadState {
                     self.wait.parent_progressed(now);
                 }
                 self.wait.reader_reported(now, &reader);
-                // No scheduler will pass the lease on to a window.
-                if core.window.is_some() && reader.found_unavailable && received_bytes == 0 {
+                // No scheduler will pass the lease on to a guest.
+                if core.is_guest() && reader.found_unavailable && received_bytes == 0 {
                     self.exchange.leave_parent(core, &parent);
                 }
                 let is_offered = || is_trusted && self.upstream.is_reading_any(core, &available);
@@ -382,17 +420,12 @@ impl DownloadState {
             }
             DownloadEvent::Supplied(origin) => self.upstream.add_origin(core, origin),
             DownloadEvent::Copied { pieces } => self.upstream.lead.copied(now, pieces),
-            DownloadEvent::Followed { has_children } => self.upstream.lead.followed(has_children),
             DownloadEvent::Wanted => core.demand.child_wants_all(&core.held, now),
+            // A window follows only its own client.
+            DownloadEvent::Awaited(_) if core.window.is_some() => {}
             DownloadEvent::Awaited(pieces) => core.demand.child_awaits(&core.held, now, &pieces),
             DownloadEvent::Ranges { reader, pieces } => {
                 core.demand.add_ranges(&core.held, reader, pieces);
-            }
-            DownloadEvent::Cursor { reader, piece } => {
-                core.demand.move_cursor(&core.held, reader, piece);
-                if let Some((window, piece)) = core.window.as_mut().zip(piece) {
-                    window.end = window.length.end_at(piece);
-                }
             }
             DownloadEvent::Leeway(leeway) => core.demand.leeway = leeway,
             DownloadEvent::RunningDownloads { downloads } => core.demand.downloads = downloads,
@@ -445,8 +478,10 @@ impl DownloadState {
     }
 
     /// A node that reads all pieces upstream opens no availability stream, which would only announce its own pieces back.
+    /// A window needs them to learn how far its neighbours are.
     fn follow_new_parents(&mut self) {
-        let is_needed = |_: &mut _| !self.upstream.has_whole_lease(&self.core);
+        let is_needed =
+            |_: &mut _| self.core.window.is_some() || !self.upstream.has_whole_lease(&self.core);
         if let Some(parents) = self.new_parents.take_if(is_needed)
             && self.exchange.set_parents(&mut self.core, parents)
         {
@@ -461,7 +496,7 @@ impl DownloadState {
             self.wait.read_failed();
         }
         let no_source = self.no_source.filter(|_| has_failed && self.is_idle());
-        if let Some(reason) = ended.err().or(no_source).or(self.window_failure(result)) {
+        if let Some(reason) = ended.err().or(no_source).or(self.guest_failure(result)) {
             self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
         }
     }
@@ -469,7 +504,7 @@ impl DownloadState {
     fn as_waiting_node(&self) -> WaitingNode {
         WaitingNode {
             turn: self.exchange.turn(&self.core),
-            can_complain: self.fallback.is_none() && self.core.window.is_none(),
+            can_complain: self.fallback.is_none() && !self.core.is_guest(),
             has_requests: self.exchange.has_requests(),
             has_read_failed: self.upstream.has_read_failed(),
         }
@@ -542,7 +577,11 @@ impl DownloadState {
         self.reporter.gained(index);
         if self.core.held.is_full() {
             self.report();
-            self.end(DownloadAction::Complete);
+            if self.core.window.is_some() && !self.core.is_guest() {
+                self.close_sources();
+            } else {
+                self.end(DownloadAction::Complete);
+            }
         }
     }
 
@@ -554,12 +593,37 @@ impl DownloadState {
             ranged: self.upstream.ranged(),
             wait: self.reader_wait(),
             is_complaint: is_starved && self.wait.complains(self.core.now),
+            stuck_at: self.stuck_at(),
         };
         self.reporter.send(&mut self.core, status);
     }
 
+    /// See [`PeerExchange::stuck_at`].
+    fn stuck_at(&self) -> Option<u32> {
+        let core = &self.core;
+        let (needed, since) = self.needed;
+        let waited = if needed == core.next_needed() {
+            core.now.saturating_sub(since)
+        } else {
+            Duration::ZERO
+        };
+        let is_own = |piece: &u32| {
+            self.upstream
+                .reserved(core)
+                .iter()
+                .any(|run| run.contains(piece))
+        };
+        self.exchange
+            .stuck_at(core, waited)
+            .filter(|piece| !core.is_window_full() && !core.demand.is_paused() && !is_own(piece))
+    }
+
     fn tick(&mut self) {
         let now = self.core.now;
+        if self.needed.0 != self.core.next_needed() {
+            self.needed = (self.core.next_needed(), now);
+        }
+        self.tick_window();
         self.core.demand.tick(&self.core.held, now);
         let is_held_up = matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk));
         if self.core.demand.is_paused() || self.core.is_window_full() {
@@ -583,14 +647,19 @@ impl DownloadState {
         if self.wait.gives_up(now, self.upstream.is_reading()) {
             self.end(DownloadAction::Fail(SourceFailure::Stalled));
         }
-        if self.reporter.is_due(now) {
+        if self.reporter.is_due(now) || !self.reporter.was_stuck && self.stuck_at().is_some() {
             self.report();
         }
     }
 
     /// Files have no digest that would catch wrong hashes.
     fn accept_untrusted_hashes(&mut self) {
-        if self.core.id.is_of_content() && self.core.window.is_none() && self.is_idle() {
+        if !self.is_idle() {
+            return;
+        }
+        if self.core.window.is_some() {
+            self.find_signer();
+        } else if self.core.id.is_of_content() {
             self.exchange.accept_untrusted_hashes(&mut self.core);
         }
     }
@@ -639,21 +708,26 @@ impl DownloadState {
 
     fn end(&mut self, outcome: DownloadAction) {
         self.ended = true;
+        self.close_sources();
+        self.core.out.push(outcome);
+    }
+
+    fn close_sources(&mut self) {
         self.upstream.stop(&mut self.core);
         self.core
             .out
             .extend(self.probe.take().map(DownloadAction::CancelRead));
         self.exchange.close(&mut self.core);
-        self.core.out.push(outcome);
     }
 
     /// Starts all reads and requests that are possible now, and returns the actions of the current event.
     fn advance(&mut self) -> Vec<DownloadAction> {
-        if !self.ended {
+        if !self.ended && self.core.held.is_full() {
+            self.linger();
+        } else if !self.ended {
             self.follow_new_parents();
-            self.find_source_for_window();
-        }
-        if !self.ended {
+            self.find_source_for_guest();
+            self.move_window();
             let core = &mut self.core;
             self.upstream.start_reads(core);
             if !core.demand.urgent().is_empty() {

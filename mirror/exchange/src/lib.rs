@@ -17,6 +17,7 @@
 pub mod download;
 pub mod parallelism;
 pub mod uploads;
+pub mod window_memory;
 
 /// The download of content up to this size is spent in round trips; larger content keeps a link busy.
 pub const SMALL_CONTENT: u64 = 4 << 20;

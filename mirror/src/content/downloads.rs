@@ -11,8 +11,10 @@ mod child_hints;
 mod driver;
 mod fetch;
 pub mod follower;
+mod ingest;
 mod intake;
 pub(crate) mod integrity;
+mod members;
 pub mod metrics;
 mod parent;
 mod parted;
@@ -45,7 +47,7 @@ use darner_mirror_swarm::{Peers, SwarmHandle};
 use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
-use darner_proto::id::{Host, HostId, Role};
+use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::peer::AwaitedPieces;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::pulls::ByteSource;
@@ -66,16 +68,17 @@ use driver::{DownloadContext, DownloadInbox, DownloadStart};
 pub use follower::DownloadFollower;
 pub use intake::UpstreamIntake;
 use integrity::IntegrityState;
+use members::SwarmMembers;
 use metrics::DownloadMetrics;
 pub(crate) use parted::{PartRequest, PartedFetches};
-use place::PiecePlace;
+pub(crate) use place::PiecePlace;
 pub use priority::ClientActivity;
 use relayed::RelayedDownload;
 pub use relayed::SiteRelay;
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
 use shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
-use window::WindowMemory;
+pub(crate) use window::PieceWindow;
 
 /// How many contents with a digest mismatch are remembered.
 const MAX_MISMATCHED: usize = 256;
@@ -230,7 +233,7 @@ struct DownloadsInner {
     live: Mutex<HashMap<Digest, Arc<OnceCell<RunningDownload>>>>,
     next_reader: AtomicU64,
     tracker: TaskTracker,
-    windows: WindowMemory,
+    members: SwarmMembers,
     integrity: IntegrityState,
     /// The contents whose downloads have lately ended in a digest mismatch, the newest first.
     mismatched: Mutex<VecDeque<Digest>>,
@@ -253,7 +256,7 @@ impl Downloads {
                 live: Mutex::default(),
                 next_reader: AtomicU64::new(1),
                 tracker: TaskTracker::new(),
-                windows: WindowMemory::default(),
+                members: SwarmMembers::default(),
                 integrity: IntegrityState::default(),
                 mismatched: Mutex::default(),
             }),
@@ -350,6 +353,22 @@ impl Downloads {
         Some(cell.get()?.shared.clone())
     }
 
+    /// The download that children can read from. A window is found only by its `task`, since it holds no permit that would
+    /// keep another registry from claiming a private digest.
+    pub(crate) fn offered(&self, digest: &Digest, task: &TaskId) -> Option<PiecePlace> {
+        self.running(digest)
+            .map(PiecePlace::File)
+            .or_else(|| Some(self.inner.members.window(task)?.place.clone()))
+    }
+
+    pub(crate) fn is_offering(&self, digest: &Digest) -> bool {
+        self.running(digest).is_some() || self.inner.members.has_window(digest)
+    }
+
+    pub(crate) fn buffers(&self) -> &Buffers {
+        &self.parts().buffers
+    }
+
     /// Connects the current request's span with the download of `digest`: as its parent if a lease has started the
     /// download, else by a link.
     pub fn join_trace(&self, digest: &Digest) {
@@ -363,8 +382,8 @@ impl Downloads {
     }
 
     /// Records that these pieces were uploaded to children.
-    pub fn copied(&self, digest: &Digest, pieces: Range<u32>) {
-        self.send_hint(digest, DownloadEvent::Copied { pieces });
+    pub fn copied(&self, digest: &Digest, task: &TaskId, pieces: Range<u32>) {
+        self.send_to_member(digest, task, DownloadEvent::Copied { pieces });
     }
 
     /// Records that a client of a child still waits for all of the content.
@@ -378,8 +397,8 @@ impl Downloads {
     }
 
     /// Records whether children follow this download.
-    pub fn followed(&self, digest: &Digest, has_children: bool) {
-        self.send_hint(digest, DownloadEvent::Followed { has_children });
+    pub fn followed(&self, digest: &Digest, task: &TaskId, has_children: bool) {
+        self.send_to_member(digest, task, DownloadEvent::Followed { has_children });
     }
 
     /// Adds a source to a running download.
@@ -388,6 +407,13 @@ impl Downloads {
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
             // Fails only if the download has ended.
             let _ = live.events.send(DownloadEvent::Supplied(supply)).await;
+        }
+    }
+
+    fn send_to_member(&self, digest: &Digest, task: &TaskId, event: DownloadEvent) {
+        match self.inner.members.window(task) {
+            Some(window) => drop(window.events.try_send(event)),
+            None => self.send_hint(digest, event),
         }
     }
 
@@ -664,6 +690,7 @@ impl Downloads {
             meter,
             activity: parts.activity.clone(),
             parted: parts.parted.clone(),
+            members: self.inner.members.clone(),
             intake: parts.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };

@@ -108,6 +108,7 @@ impl RuntimeContent {
         let labels: Arc<[_]> = origins.labels().into();
         for store in std::iter::once(&public).chain(private.as_ref().map(PrivateLinks::store)) {
             store.runtime_evidence().set_labels(labels.clone());
+            store.runtime_evidence().set_folder(folder);
         }
         Self {
             folder: RuntimeFolder::new(folder),

@@ -31,8 +31,6 @@ pub(crate) mod files;
 mod holders;
 mod imports;
 mod listed;
-mod no_copy;
-mod no_room;
 mod no_storage;
 mod open;
 mod peek;
@@ -44,6 +42,7 @@ pub(crate) mod relay;
 mod resolution;
 mod resolve;
 mod resolve_call;
+mod unstored;
 
 use std::collections::HashSet;
 use std::ops::Range;

@@ -218,7 +218,7 @@ impl PrivateSharing {
             key: key.clone(),
             sampled,
         };
-        let is_running = |digest: &Digest| self.downloads.running(digest).is_some();
+        let is_running = |digest: &Digest| self.downloads.is_offering(digest);
         self.offers.add(offer, is_running);
     }
 

@@ -31,13 +31,13 @@ use darner_mirror_exchange::uploads::{Holding, UploadChildId};
 use darner_mirror_http::{BodyOutlet, FrontOptions, ListenMetrics, PendingResponse, UntilSent};
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_limits::connections;
-use darner_mirror_store::{ContentStore, FileSpan, StoredContent};
+use darner_mirror_store::{ContentStore, StoredContent};
 use darner_mirror_swarm::peers::{SENDERS, is_multiplexed, operation};
 use darner_mirror_upstream::files::Files;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::gossip::PATH;
-use darner_proto::id::Role;
+use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
@@ -51,7 +51,8 @@ use darner_service::identity::{PeerCaller, PeerRole, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces;
-use futures_util::{Stream, StreamExt as _, stream::BoxStream};
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt as _, stream};
 use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -61,8 +62,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
-use crate::content::downloads::Downloads;
-use crate::content::downloads::shared::SharedDownload;
+use crate::content::downloads::{Downloads, PiecePlace, PieceWindow};
 use crate::content::imports::ImportReplicator;
 use crate::content::names::Resolver;
 use crate::content::service::ContentService;
@@ -346,17 +346,29 @@ impl axum::response::IntoResponse for PieceRefusal {
     }
 }
 
+/// The private task whose key the child has proved.
+#[derive(Debug, Clone, Copy)]
+struct ProvedTask(TaskId);
+
+impl ProvedTask {
+    fn or_public(proved: Option<Extension<Self>>, digest: Digest) -> TaskId {
+        proved.map_or(digest, |Extension(Self(task))| task)
+    }
+}
+
 async fn send_run(
     State(serving): State<PeerServerState>,
     Path(digest): Path<String>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
     Extension(outlet): Extension<BodyOutlet>,
+    proved: Option<Extension<ProvedTask>>,
 ) -> Result<Response, PieceRefusal> {
     let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
     let want = wanted_pieces::parse(query.strip_prefix("want=").unwrap_or_default())?;
-    let held = serving.held(&digest).ok_or(PieceRefusal::NotHeld)?;
+    let task = ProvedTask::or_public(proved, digest);
+    let held = serving.held(&digest, &task).ok_or(PieceRefusal::NotHeld)?;
     let (held_pieces, source) = held.held_pieces(serving.role);
     let geometry = held.geometry();
     let holding = Holding {
@@ -391,9 +403,17 @@ async fn send_run(
     if limit.delays(length) {
         response = response.header(THROTTLED, 1);
     }
-    let spans = paced(held.spans(bytes), limit);
-    let upload = Arc::new(Upload::new(slot, digest, &serving));
-    let body = upload.clone().counted(outlet.body(spans));
+    let body = match held {
+        ServedContent::Stored(content) => outlet.body(paced(content.spans(bytes).boxed(), limit)),
+        ServedContent::Running(PiecePlace::File(file)) => {
+            outlet.body(paced(file.partial.clone().spans(bytes).boxed(), limit))
+        }
+        ServedContent::Running(PiecePlace::Window(window)) => {
+            paced(serving.read_window(&window, pieces.clone()).await?, limit).boxed()
+        }
+    };
+    let upload = Arc::new(Upload::new(slot, digest, task, &serving));
+    let body = upload.clone().counted(body);
     response
         .extension(UntilSent::new(upload))
         .header(header::CONTENT_LENGTH, length)
@@ -505,7 +525,7 @@ async fn message<M: prost::Message + Default>(body: Body, limit: usize) -> Resul
 /// Content that this node holds completely or in part.
 enum ServedContent {
     Stored(StoredContent),
-    Running(Arc<SharedDownload>),
+    Running(PiecePlace),
 }
 
 impl PeerServerState {
@@ -527,10 +547,31 @@ impl PeerServerState {
         }
     }
 
-    fn held(&self, digest: &Digest) -> Option<ServedContent> {
+    /// Fails if the window has dropped the first of `pieces` while the request was queued.
+    async fn read_window(
+        &self,
+        window: &Arc<PieceWindow>,
+        pieces: Range<u32>,
+    ) -> Result<BoxStream<'static, io::Result<Bytes>>, PieceRefusal> {
+        let pieces: Vec<_> = pieces
+            .map(|index| window.piece(index, self.downloads.buffers()))
+            .collect();
+        let mut pieces = stream::iter(pieces).buffered(1);
+        let first = pieces.next().await.flatten().ok_or(PieceRefusal::NotHeld)?;
+        Ok(stream::iter([Some(first)])
+            .chain(pieces)
+            .map(|piece| piece.ok_or(io::ErrorKind::NotFound.into()))
+            .boxed())
+    }
+
+    fn held(&self, digest: &Digest, task: &TaskId) -> Option<ServedContent> {
         self.check_not_blocked(digest).ok()?;
         let stored = || self.store.get(digest).map(ServedContent::Stored);
-        let running = || self.downloads.running(digest).map(ServedContent::Running);
+        let running = || {
+            self.downloads
+                .offered(digest, task)
+                .map(ServedContent::Running)
+        };
         // A download may end between the two look-ups: then the content is in the store.
         stored().or_else(running).or_else(stored)
     }
@@ -540,7 +581,7 @@ impl ServedContent {
     fn geometry(&self) -> Geometry {
         match self {
             Self::Stored(content) => Geometry::of(content.size()),
-            Self::Running(shared) => shared.geometry,
+            Self::Running(place) => place.progress().geometry,
         }
     }
 
@@ -548,17 +589,10 @@ impl ServedContent {
     fn held_pieces(&self, role: Role) -> (PieceSet, bool) {
         match self {
             Self::Stored(_) => (PieceSet::full(self.geometry().pieces()), role == Role::Seed),
-            Self::Running(shared) => {
-                let held = shared.partial.held();
-                (held, role == Role::Seed || shared.view().reads)
-            }
-        }
-    }
-
-    fn spans(self, bytes: Range<u64>) -> BoxStream<'static, io::Result<FileSpan>> {
-        match self {
-            Self::Stored(content) => content.spans(bytes).boxed(),
-            Self::Running(shared) => shared.partial.clone().spans(bytes).boxed(),
+            Self::Running(place) => (
+                place.offered().0,
+                role == Role::Seed || place.progress().view().reads,
+            ),
         }
     }
 }
@@ -569,19 +603,21 @@ struct Upload {
     slot: UploadSlot,
     downloads: Downloads,
     digest: Digest,
+    task: TaskId,
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
         self.metrics.uploading.dec();
         if self.slot.is_sent() {
-            self.downloads.copied(&self.digest, self.slot.pieces());
+            self.downloads
+                .copied(&self.digest, &self.task, self.slot.pieces());
         }
     }
 }
 
 impl Upload {
-    fn new(slot: UploadSlot, digest: Digest, serving: &PeerServerState) -> Self {
+    fn new(slot: UploadSlot, digest: Digest, task: TaskId, serving: &PeerServerState) -> Self {
         let metrics = serving.metrics.clone();
         metrics.uploads.inc();
         metrics.uploading.inc();
@@ -590,6 +626,7 @@ impl Upload {
             slot,
             downloads: serving.downloads.clone(),
             digest,
+            task,
         }
     }
 

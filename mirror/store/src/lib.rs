@@ -86,7 +86,7 @@ pub use reserve::BESIDE_WORKLOADS;
 pub use retention::ContentTtl;
 pub use retention::MAX_TTL_SECONDS;
 pub use runtime::RuntimeFileOutcome;
-pub use runtime_evidence::PassedBlob;
+pub use runtime_evidence::{PassedBlob, SharingObstacle};
 pub use scrub::ScrubSchedule;
 pub use senders::Senders;
 pub use span::{FileSpan, MAX_SPAN};
@@ -216,10 +216,17 @@ impl ContentStore {
         }
     }
 
-    /// A function that reports a full disk, without keeping the store open.
+    /// A function that reports a full disk and what that means for sharing, without keeping the store open.
     pub fn watch_disk(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
-        let disk = Arc::downgrade(&self.inner.disk);
-        move || Some(disk.upgrade()?.problem()?.to_string())
+        let store = Arc::downgrade(&self.inner);
+        move || {
+            let store = store.upgrade()?;
+            let problem = store.disk.problem()?;
+            Some(match store.runtime_evidence.obstacle() {
+                Some(obstacle) => format!("{problem}; meanwhile {obstacle}"),
+                None => format!("{problem}; the node still shares containerd's layers"),
+            })
+        }
     }
 
     /// Reports a full disk for a store that is not open, or does not exist yet, and a second one in the directory

@@ -1,6 +1,7 @@
 //! What the content service and the scan of the runtime's folder tell each other.
 
 use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -16,7 +17,11 @@ const MAX_EXPECTED: usize = 4096;
 
 #[derive(Debug, Default)]
 pub struct RuntimeEvidence {
+    /// The runtime's content folder, if the settings name one.
+    folder: OnceLock<PathBuf>,
     keeps_layers: AtomicBool,
+    /// Of the runtime's last layer that the store had no room for.
+    obstacle: Mutex<Option<SharingObstacle>>,
     expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
     added: Notify,
     /// The blobs that the runtime had before this process, with their repositories.
@@ -30,7 +35,49 @@ pub struct PassedBlob {
     pub runs: Vec<PieceRun>,
 }
 
+/// Why a node without room shares less than it could.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SharingObstacle {
+    #[error(
+        "only nodes that pull at the same time share layers, because [store] runtime_content does not name containerd's folder"
+    )]
+    NoFolder,
+    #[error(
+        "only nodes that pull at the same time share layers, because containerd discards them (discard_unpacked_layers) or its folder cannot be read"
+    )]
+    LayersNotKept,
+    #[error(
+        "nodes that fall behind in a pull may read the registry again, because the mirror cannot read the files in containerd's ingest folder"
+    )]
+    NoIngest,
+    #[error(
+        "nodes that pull at the same time share no layers, because the runtime fetches them in parts; remove concurrent_layer_fetch_buffer from containerd's config"
+    )]
+    FetchesInParts,
+}
+
 impl RuntimeEvidence {
+    pub fn folder(&self) -> Option<&Path> {
+        self.folder.get().map(PathBuf::as_path)
+    }
+
+    pub fn set_folder(&self, folder: &Path) {
+        self.folder.get_or_init(|| folder.to_owned());
+    }
+
+    pub fn set_obstacle(&self, obstacle: Option<SharingObstacle>) {
+        *self.obstacle.lock() = obstacle;
+    }
+
+    pub(super) fn obstacle(&self) -> Option<SharingObstacle> {
+        match *self.obstacle.lock() {
+            parts @ Some(SharingObstacle::FetchesInParts) => parts,
+            _ if self.folder().is_none() => Some(SharingObstacle::NoFolder),
+            _ if !self.keeps_layers() => Some(SharingObstacle::LayersNotKept),
+            seen => seen,
+        }
+    }
+
     pub fn keeps_layers(&self) -> bool {
         self.keeps_layers.load(Ordering::Relaxed)
     }

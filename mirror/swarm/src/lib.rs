@@ -192,11 +192,7 @@ impl SwarmHandle {
             wanted,
         })
         .await;
-        let patience = match wanted {
-            WantedNodes::SpareHolders => timeouts::FIND_SPARE_HOLDERS,
-            WantedNodes::Holders | WantedNodes::HoldersAndDownloads => timeouts::FIND_HOLDERS,
-        };
-        let found = tokio::time::timeout(patience, answered).await;
+        let found = tokio::time::timeout(timeouts::FIND_HOLDERS, answered).await;
         self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
     }

@@ -485,6 +485,7 @@ impl Sessions {
         let Some(registration) = self.tasks.get_mut(&progress.task) else {
             return;
         };
+        registration.join.window = progress.window;
         for range in &progress.gained {
             registration.join.held.insert_range(range.clone());
         }

@@ -89,6 +89,7 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
         repositories: Vec::new(),
         held: PieceSet::empty(pieces),
         lease: None,
+        window: None,
     };
     let mut task_events = swarm.join(join).await;
     while task_events.recv().await != Some(TaskEvent::Registered) {}
@@ -103,6 +104,8 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
             queued: false,
             wait: None,
             is_complaint: false,
+            window: None,
+            stuck_at: None,
         };
         swarm.send_input(SessionInput::Gained(progress)).await;
     }

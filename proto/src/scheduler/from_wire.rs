@@ -52,6 +52,7 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
             NodeBody::Find(find) => Self::Find {
                 request: find.request,
                 wanted: match (find.only_spare, find.with_downloads) {
+                    (true, _) if find.shares => super::WantedNodes::KnownHolders,
                     (true, _) => super::WantedNodes::SpareHolders,
                     (false, true) => super::WantedNodes::HoldersAndDownloads,
                     (false, false) => super::WantedNodes::Holders,
@@ -71,6 +72,7 @@ impl TryFrom<wire::Join> for Join {
         Ok(Self {
             task: Digest::from_wire(&join.task)?,
             size: join.size,
+            window: join.window.map(Into::into),
             held: PieceSet::from_wire(&join.held, Geometry::of(join.size).pieces())?,
             repositories: sources(join.sources)?,
             lease,
@@ -106,6 +108,8 @@ impl TryFrom<wire::Progress> for Progress {
             is_complaint: progress.complaint,
             rates: rates(progress.rates)?,
             queued: progress.queued,
+            window: progress.window.map(Into::into),
+            stuck_at: progress.stuck_at,
         })
     }
 }

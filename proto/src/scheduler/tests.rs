@@ -45,6 +45,7 @@ fn node_messages() -> Vec<NodeMessage> {
                 lease: 9,
                 ranges: vec![0..5],
             }),
+            window: None,
         }),
         NodeMessage::Progress(Progress {
             task,
@@ -58,6 +59,8 @@ fn node_messages() -> Vec<NodeMessage> {
                 parent: "m-2".parse().expect("valid"),
                 bytes_per_second: 125_000_000,
             }],
+            window: None,
+            stuck_at: None,
         }),
         NodeMessage::Leave {
             task,

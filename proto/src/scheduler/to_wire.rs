@@ -56,7 +56,11 @@ impl From<&NodeMessage> for wire::NodeMessage {
                 wanted,
             } => NodeBody::Find(wire::Find {
                 with_downloads: *wanted == super::WantedNodes::HoldersAndDownloads,
-                only_spare: *wanted == super::WantedNodes::SpareHolders,
+                only_spare: matches!(
+                    wanted,
+                    super::WantedNodes::SpareHolders | super::WantedNodes::KnownHolders
+                ),
+                shares: *wanted == super::WantedNodes::KnownHolders,
                 request: *request,
                 key: wire_digest(key),
             }),
@@ -70,6 +74,7 @@ impl From<&Join> for wire::Join {
         Self {
             task: wire_digest(&join.task),
             size: join.size,
+            window: join.window.map(Into::into),
             sources: join.repositories.iter().map(Into::into).collect(),
             held: join.held.to_wire(),
             lease: join.lease.as_ref().map(|claim| wire::LeaseClaim {
@@ -94,6 +99,8 @@ impl From<&Progress> for wire::Progress {
             upstream_ranges: ranges.into(),
             rates: progress.rates.iter().map(Into::into).collect(),
             queued: progress.queued,
+            window: progress.window.map(Into::into),
+            stuck_at: progress.stuck_at,
             wait: wire::ReaderWait::from(progress.wait).into(),
             complaint: progress.is_complaint,
         }

@@ -154,6 +154,7 @@ async fn a_seed_is_leased_what_a_mirror_wants_and_becomes_its_parent() {
         repositories: Vec::new(),
         held: PieceSet::empty(10),
         lease: None,
+        window: None,
     };
     mirror.send(NodeMessage::Join(join.clone())).await;
     let lease = seed

@@ -21,6 +21,7 @@
 //! - Leases are numbered, and a message about an old number changes nothing.
 //! - For every 64 nodes in a task, a seed is invited to keep a copy.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -429,7 +430,8 @@ impl SchedulerState {
         if task.participants.is_empty() || task.is_all_held() || self.has_holder(id) {
             return;
         }
-        let needed = task.unread();
+        let mut needed = task.unread();
+        needed.remove_range(0..task.windows.first_kept_by_all());
         if needed.is_empty() || !task.sourcing.is_backoff_over(self.now) {
             return;
         }
@@ -441,6 +443,15 @@ impl SchedulerState {
         };
         let reader = self.candidates(id).into_iter().next();
         match reader.filter(|_| !task.sourcing.is_out_of_tries()) {
+            Some(reader) if task.windows.get(reader).is_none() => {
+                self.grant(id, reader, task.unread())
+            }
+            // The lease of a window that reads already grows by itself.
+            Some(_)
+                if task
+                    .leases
+                    .iter()
+                    .any(|lease| task.windows.get(lease.holder).is_some()) => {}
             Some(reader) => self.grant(id, reader, needed),
             None if task.leases.is_empty() => self.exhaust(id, task.sourcing.last_reason()),
             // A node that still reads another part may take this one over afterwards.
@@ -448,9 +459,33 @@ impl SchedulerState {
         }
     }
 
+    /// Leases dropped pieces to a node that can store them, or else to the node that needs them.
+    pub(super) fn lease_to_stuck_node(&mut self, id: &TaskId, stuck: SessionId) -> Option<()> {
+        if self.has_holder(id) || !self.all_holders_known(id) {
+            return None;
+        }
+        let task = self
+            .tasks
+            .get(id)
+            .filter(|task| task.sourcing.is_backoff_over(self.now))?;
+        let mut candidates = self
+            .candidates(id)
+            .into_iter()
+            .filter(|_| !task.sourcing.is_out_of_tries());
+        match candidates.find(|node| *node == stuck || task.windows.get(*node).is_none()) {
+            Some(reader) => self.grant(
+                id,
+                reader,
+                Some(task.unread_for(reader)).filter(|unread| !unread.is_empty())?,
+            ),
+            None => self.no_source(stuck, id, task.sourcing.last_reason()),
+        }
+        Some(())
+    }
+
     /// Possible readers, best first: seeds in the task's weighted rendezvous order, then participants in join order.
     /// Hosts that have failed come last, and so do all seeds once two readers have failed: seeds often share their way to
-    /// upstream. Only participants can read private content.
+    /// upstream. Only participants can read private content. Windows follow the nodes that store, the furthest first.
     pub(super) fn candidates(&self, id: &TaskId) -> Vec<SessionId> {
         let Some(task) = self.tasks.get(id) else {
             return Vec::new();
@@ -467,6 +502,11 @@ impl SchedulerState {
             .chain(mirrors.filter(|session| !self.is_seed(*session)))
             .filter(|session| !task.excluded.contains(session) && !self.is_unusable(id, *session))
             .filter_map(|session| Some((&self.hosts.get(session)?.host.id, session)))
+            .filter(|(_, session)| {
+                task.windows
+                    .get(*session)
+                    .is_none_or(|it| it.first_missing < task.pieces())
+            })
             // This also skips a host whose orphaned lease waits to be claimed.
             .filter(|(host, _)| task.leases.iter().all(|lease| lease.host != **host))
             .map(|(host, session)| (task.sourcing.tries_of(host), host, session))
@@ -475,7 +515,15 @@ impl SchedulerState {
             .collect();
         let doubts_seeds = task.sourcing.search().is_some_and(|one| one.tries >= 2);
         ranked.sort_by_key(|&(tries, node)| {
-            (tries, doubts_seeds && tries == 0 && self.is_seed(node))
+            let window = task
+                .windows
+                .get(node)
+                .map(|it| (it.has_slow_client, Reverse(it.first_missing)));
+            (
+                tries,
+                doubts_seeds && tries == 0 && self.is_seed(node),
+                window,
+            )
         });
         ranked.into_iter().map(|(_, session)| session).collect()
     }

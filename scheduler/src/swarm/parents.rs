@@ -271,6 +271,14 @@ impl SchedulerState {
         );
         task.overlay
             .add_zone_links(&node.overlay_node, &mut parents, zone_of, is_usable);
+        for further in task.further_parents(child) {
+            let has_pieces = self.is_participant(further, id) || self.inventory.holds(further, id);
+            let further = self.hosts.get(further).map(|node| node.number);
+            parents
+                .extend(further.filter(|parent| {
+                    has_pieces && is_usable(*parent) && !parents.contains(parent)
+                }));
+        }
         Some(parents)
     }
 }

@@ -36,7 +36,6 @@ const MAX_CONSIDERED: usize = 256;
 pub(super) struct HolderSearches {
     open: BTreeMap<Digest, HolderSearch>,
     finds: Vec<PendingHolderLookup>,
-    pub(super) spared: super::spare::SparedTransfers,
 }
 
 #[derive(Debug)]
@@ -154,15 +153,17 @@ impl SchedulerState {
         key: Digest,
         wanted: WantedNodes,
     ) {
-        let mut holders = self.found(&key, session, wanted);
         if wanted == WantedNodes::SpareHolders {
-            if !self.can_spare(session, key) {
-                holders.clear();
-            }
+            let holders = Vec::new();
             return self.send(session, SchedulerMessage::Found { request, holders });
         }
+        let holders = self.found(&key, session, wanted);
         let is_full = self.searches.is_full(session);
-        if !holders.is_empty() || is_full || self.all_holders_known(&key) {
+        if !holders.is_empty()
+            || is_full
+            || wanted == WantedNodes::KnownHolders
+            || self.all_holders_known(&key)
+        {
             return self.send(session, SchedulerMessage::Found { request, holders });
         }
         self.searches.finds.push(PendingHolderLookup {
@@ -182,10 +183,10 @@ impl SchedulerState {
             return Vec::new();
         };
         let holders = self.inventory.holders(key);
-        let task = self
-            .tasks
-            .get(key)
-            .filter(|_| wanted == WantedNodes::HoldersAndDownloads || key.is_private_task());
+        let task = self.tasks.get(key).filter(|_| {
+            wanted == WantedNodes::HoldersAndDownloads
+                || wanted == WantedNodes::Holders && key.is_private_task()
+        });
         let downloading = task.iter().flat_map(|task| &task.order).copied();
         let downloading = downloading.filter(|one| !holders.contains(*one));
         let salt = mix_digest(session.0, key);

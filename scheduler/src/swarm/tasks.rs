@@ -11,6 +11,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, Role, SigningKey, TaskId};
 use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use darner_proto::scheduler::{
     FailureKind, Join, MAX_SOURCES, Outcome, Progress, ReturnReason, SchedulerMessage,
 };
@@ -18,6 +19,7 @@ use darner_proto::scheduler::{
 use super::leases::{GrantedLease, Sourcing};
 use super::numbers::{HostNumber, TaskNumber};
 use super::overlay::Overlay;
+use super::windows::TaskWindows;
 use super::{SchedulerState, SessionId};
 use availability::PieceCopyCounts;
 pub(super) use participant::Participant;
@@ -40,6 +42,7 @@ pub(super) struct ScheduledTask {
     pub(super) order: Vec<SessionId>,
     pub(super) overlay: Overlay,
     pub(super) leases: Vec<GrantedLease>,
+    pub(super) windows: TaskWindows,
     pub(super) sourcing: Sourcing,
     /// Whether upstream takes ranges, once a reader has said so.
     pub(super) ranged: Option<bool>,
@@ -65,6 +68,7 @@ impl ScheduledTask {
             participants: BTreeMap::new(),
             order: Vec::new(),
             leases: Vec::new(),
+            windows: TaskWindows::default(),
             sourcing: Sourcing::default(),
             ranged: None,
             readers: Vec::new(),
@@ -106,28 +110,47 @@ impl ScheduledTask {
         self.repositories.len() > before
     }
 
-    /// The copies that `session` holds no longer count.
-    pub(super) fn exclude_copies(&mut self, session: SessionId) {
-        if self.excluded.insert(session)
-            && let Some(participant) = self.participants.get(&session)
-        {
-            self.availability.remove(&participant.held);
-        }
+    /// The pieces that other participants can get from `session`.
+    pub(super) fn counted_copies(&self, session: SessionId) -> PieceSet {
+        let participant = self
+            .participants
+            .get(&session)
+            .filter(|_| !self.excluded.contains(&session));
+        let mut copies =
+            participant.map_or_else(|| PieceSet::empty(self.pieces()), |it| it.held.clone());
+        copies.remove_range(0..self.windows.first_kept(session));
+        copies
     }
 
-    /// What a participant holds is now `held`.
-    fn set_held(&mut self, session: SessionId, held: PieceSet) {
-        let counts = !self.excluded.contains(&session);
+    /// The copies that `session` holds no longer count.
+    pub(super) fn exclude_copies(&mut self, session: SessionId) {
+        self.availability.remove(&self.counted_copies(session));
+        self.excluded.insert(session);
+    }
+
+    /// Replaces what is known of a participant's pieces.
+    fn set_held(&mut self, session: SessionId, held: PieceSet, window: Option<DownloadPosition>) {
+        self.availability.remove(&self.counted_copies(session));
         let Some(participant) = self.participants.get_mut(&session) else {
             return;
         };
-        if counts {
-            self.availability.remove(&participant.held);
-            for index in held.iter() {
-                self.availability.add(index);
-            }
-        }
         participant.held = held;
+        self.windows.remove(session);
+        if let Some(window) = window {
+            self.windows.set(session, window);
+        }
+        for index in self.counted_copies(session).iter() {
+            self.availability.add(index);
+        }
+    }
+
+    fn move_window(&mut self, session: SessionId, window: DownloadPosition) {
+        if self.windows.get(session).is_some() {
+            let mut dropped = self.counted_copies(session);
+            dropped.remove_range(window.first_kept..u32::MAX);
+            self.availability.remove(&dropped);
+            self.windows.set(session, window);
+        }
     }
 }
 
@@ -147,7 +170,8 @@ impl SchedulerState {
             return self.no_source(session, &id, ReturnReason::Refused);
         }
         let excluded = self.is_unusable(&id, session);
-        let moved = !self.tasks.contains_key(&id) && !join.held.is_empty();
+        let moved = !self.tasks.contains_key(&id)
+            && join.held.len() > join.window.map_or(0, |window| window.first_kept);
         // A node that misses pieces is not a holder, whatever it announced before.
         if !join.held.is_full() {
             self.inventory.remove(session, &id);
@@ -170,7 +194,7 @@ impl SchedulerState {
                 .insert(session, Box::new(Participant::new(nothing, invited)));
             task.order.push(session);
         }
-        task.set_held(session, join.held);
+        task.set_held(session, join.held, join.window);
         if let Some(node) = self.hosts.get_mut(session) {
             node.joined(task.number);
         }
@@ -213,7 +237,11 @@ impl SchedulerState {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
+        if let Some(window) = progress.window {
+            task.move_window(session, window);
+        }
         let counts = !task.excluded.contains(&session);
+        let first_kept = task.windows.first_kept(session);
         let Some(participant) = task.participants.get_mut(&session) else {
             return;
         };
@@ -221,7 +249,7 @@ impl SchedulerState {
         for index in progress.gained.iter().cloned().flatten() {
             if participant.held.insert(index) {
                 gained = true;
-                if counts {
+                if counts && index >= first_kept {
                     task.availability.add(index);
                 }
             }
@@ -229,6 +257,7 @@ impl SchedulerState {
         self.trials
             .count_bytes(self.now, id, session, progress.upstream_bytes);
         self.reader_progressed(id, session, progress, gained);
+        self.supply_dropped_pieces(id, session, progress);
         if progress.is_complaint {
             self.complained(id);
         }
@@ -256,13 +285,12 @@ impl SchedulerState {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        let Some(participant) = task.participants.remove(&session) else {
+        task.availability.remove(&task.counted_copies(session));
+        if task.participants.remove(&session).is_none() {
             return;
-        };
-        task.order.retain(|other| *other != session);
-        if !task.excluded.contains(&session) {
-            task.availability.remove(&participant.held);
         }
+        task.order.retain(|other| *other != session);
+        task.windows.remove(session);
         // If the node has disconnected, its children have been updated already.
         let Some(node) = self.hosts.get_mut(session) else {
             return;

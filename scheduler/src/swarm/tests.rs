@@ -25,6 +25,7 @@ mod pull;
 mod simulation;
 mod trials;
 mod view;
+mod windows;
 
 const FIRST_LEASE: u64 = 1000;
 
@@ -86,6 +87,7 @@ fn join(pieces: u32, ranges: &[Range<u32>]) -> Join {
         repositories: vec![repository_named("library/debian")],
         held: held(pieces, ranges),
         lease: None,
+        window: None,
     }
 }
 
@@ -110,6 +112,8 @@ fn gained(ranges: &[Range<u32>]) -> NodeMessage {
         queued: false,
         wait: None,
         is_complaint: false,
+        window: None,
+        stuck_at: None,
     })
 }
 
@@ -123,6 +127,8 @@ fn read(bytes: u64, upstream_ranges: Option<bool>) -> NodeMessage {
         queued: false,
         wait: None,
         is_complaint: false,
+        window: None,
+        stuck_at: None,
     })
 }
 

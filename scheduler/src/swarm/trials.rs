@@ -5,7 +5,7 @@
 //! equally slow, and the reader stays. A reader has one challenger at a time, so in an outage one more node retries for all.
 //!
 //! A single piece cannot be split, nor can content that upstream sends only whole. The challenger then reads a little of what
-//! the reader reads too.
+//! the reader reads too. So does a window, which has no room for the last pieces.
 //!
 //! Each trial that reads bytes twice makes the next one rarer. Without ranges the winner must begin at the first byte,
 //! so a reader that has read much gets six more seconds to recover.
@@ -20,6 +20,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::TaskId;
 use darner_proto::name::RegistryName;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use darner_proto::timeouts;
 
 use super::leases::GrantedLease;
@@ -36,6 +37,8 @@ const WORTH_A_DUPLICATE: Duration = Duration::from_secs(30);
 /// A trial has the bytes that the reader gets in this time, so that the challenger's latency hardly counts.
 const TRIAL_LENGTH: Duration = Duration::from_secs(8);
 const MAX_TRIAL_BYTES: u64 = 64 << 20;
+/// A window challenges only a reader that is so slow that this many pieces make a trial.
+const MAX_PIECES_IN_WINDOW: u32 = 2;
 /// After this time a challenger is judged by the bytes that it has. A slow one would hold up all other trials of the task.
 const MAX_TRIAL_LENGTH: Duration = Duration::from_secs(30);
 /// Behind a full queue, a connection can stand still for this long after a lost packet.
@@ -60,7 +63,7 @@ pub(super) struct Trials {
 #[derive(Debug, Default)]
 struct PastTrials {
     ended_at: Duration,
-    /// Challengers that have not kept up. It selects the next one.
+    /// Challengers that are not worth another trial. It selects the next one.
     failures: usize,
     duplicates: u32,
 }
@@ -79,7 +82,7 @@ struct Trial {
     byte_at: Duration,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct TrialPlan {
     pieces: PieceSet,
     bytes: u64,
@@ -241,6 +244,32 @@ impl TrialPlan {
             read_before: task.size.saturating_sub(missing),
         })
     }
+
+    /// The same trial with the next pieces of a window. `None` if they are not the reader's, or too many would be read twice.
+    fn within(
+        &self,
+        task: &ScheduledTask,
+        reader: SessionId,
+        window: DownloadPosition,
+    ) -> Option<Self> {
+        let lease = task.leases.iter().find(|lease| lease.holder == reader)?;
+        let (first, count) = (window.first_missing, self.pieces.len());
+        if count > MAX_PIECES_IN_WINDOW
+            || !lease.missing.contains(first)
+            || first + count > window.end
+        {
+            return None;
+        }
+        let mut pieces = PieceSet::empty(task.pieces());
+        pieces.insert_range(first..first + count);
+        let bytes = Geometry::of(task.size).bytes_of_run(first, count);
+        Some(Self {
+            pieces,
+            bytes: bytes.end - bytes.start,
+            is_split: false,
+            ..*self
+        })
+    }
 }
 
 fn registry_of(task: &ScheduledTask) -> Option<&RegistryName> {
@@ -273,7 +302,7 @@ impl SchedulerState {
             return;
         };
         let registry = registry_of(task).cloned();
-        let Some(challenger) = self.next_challenger(id, reader) else {
+        let Some((challenger, plan)) = self.next_challenger(id, reader, plan) else {
             return;
         };
         if plan.is_split {
@@ -294,7 +323,17 @@ impl SchedulerState {
     }
 
     /// Mirrors and seeds take turns, since either kind may have no way to upstream. A mirror comes first: its client waits.
-    fn next_challenger(&self, id: &TaskId, reader: SessionId) -> Option<SessionId> {
+    fn next_challenger(
+        &self,
+        id: &TaskId,
+        reader: SessionId,
+        plan: TrialPlan,
+    ) -> Option<(SessionId, TrialPlan)> {
+        let task = self.tasks.get(id)?;
+        let plan_for = |node| match task.windows.get(node) {
+            Some(window) => plan.within(task, reader, window),
+            None => Some(plan.clone()),
+        };
         let failures = self
             .trials
             .past
@@ -303,13 +342,15 @@ impl SchedulerState {
         let (seeds, mirrors): (Vec<_>, Vec<_>) = self
             .candidates(id)
             .into_iter()
+            .filter(|node| plan_for(*node).is_some())
             .partition(|node| self.is_seed(*node));
         let kinds: Vec<_> = [mirrors, seeds]
             .into_iter()
             .filter(|kind| !kind.is_empty())
             .collect();
         let kind = kinds.get(failures.checked_rem(kinds.len())?)?;
-        kind.get(failures / kinds.len() % kind.len()).copied()
+        let challenger = *kind.get(failures / kinds.len() % kind.len())?;
+        Some((challenger, plan_for(challenger)?))
     }
 
     pub(super) fn tick_trials(&mut self) {
@@ -349,11 +390,13 @@ impl SchedulerState {
         if verdict == Verdict::Faster {
             self.replace_reader(id, &trial);
         } else if self.hosts.get(trial.reader).is_some() {
+            let is_seed = self.is_seed(trial.challenger);
             let past = self.trials.past.entry(trial.reader).or_default();
             past.ended_at = now;
             let is_duplicate = !trial.plan.is_split && trial.challenger_bytes > 0;
             past.duplicates = past.duplicates.saturating_add(is_duplicate.into());
-            past.failures += usize::from(verdict == Verdict::NoBetter);
+            // Seeds often share their route, so one that only keeps up says nothing about the mirrors.
+            past.failures += usize::from(verdict == Verdict::NoBetter || is_seed);
         }
         if verdict == Verdict::NoBetter {
             self.revoke(id, trial.challenger);
@@ -427,7 +470,7 @@ impl SchedulerState {
         }
         self.revoke(id, reader);
         self.revoke(id, next);
-        let unread = self.tasks.get(id).map(ScheduledTask::unread);
+        let unread = self.tasks.get(id).map(|task| task.unread_for(next));
         if let Some(unread) = unread.filter(|unread| !unread.is_empty() && !self.has_holder(id)) {
             self.grant(id, next, unread);
         }

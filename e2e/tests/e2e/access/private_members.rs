@@ -142,6 +142,7 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
             complete: true,
             received_bytes: layer.size,
             reader: Default::default(),
+            position: None,
         });
         let length = u32::try_from(frame.encoded_len())?.to_be_bytes();
         let frame = Bytes::from([&length[..], &frame.encode_to_vec()].concat());
@@ -172,6 +173,7 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
             repositories: Vec::new(),
             held: PieceSet::empty(pieces),
             lease: None,
+            window: None,
         };
         session.send(NodeMessage::Join(join)).await?;
         while !matches!(session.receive().await?, SchedulerMessage::Lease(_)) {}

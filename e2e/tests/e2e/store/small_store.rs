@@ -213,3 +213,56 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
         Ok(())
     });
 }
+
+#[test]
+fn nodes_without_room_share_a_layer_beside_a_stalled_client() {
+    scene::run("no_room_anywhere", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let (_cluster, small) = start(scene, &upstream, seeds(0), 3).await?;
+        let image = &upstream.images.middle;
+        let clients: Vec<_> = small
+            .iter()
+            .map(|mirror| TestClient::new(mirror, NAME))
+            .collect::<Result<_>>()?;
+        let _stalled = clients[0]
+            .request(Method::GET, &image.blob_path(image.largest()?))
+            .send()
+            .await?;
+        try_join_all(clients[1..].iter().map(|client| client.pull(image))).await?;
+        upstream.check_read_once(image)
+    });
+}
+
+#[test]
+fn a_seed_signs_what_only_a_mirror_holds_for_a_node_without_room() {
+    scene::run("no_room_untrusted_hashes", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let (cluster, small) = start(scene, &upstream, seeds(0).mirrors(1), 1).await?;
+        let image = &upstream.images.middle;
+        let layer = image.largest()?;
+        TestClient::new(&cluster.mirrors[0], NAME)?
+            .blob(image, layer)
+            .await?;
+        let settings = mirror_settings(scene, &upstream, "seed")?.set("mirror.role", "seed");
+        let seed = join_with(scene, &cluster.manager, settings, "seed", "seed").await?;
+        let fetched = async |source: &str| {
+            anyhow::Ok(
+                seed.metrics()
+                    .await?
+                    .sum("darner_fetched_bytes_total", source),
+            )
+        };
+        let (client, sent) = (
+            TestClient::new(&small[0], NAME)?,
+            upstream.request_log().blob_bytes(image),
+        );
+        // Until the node has heard of the seed, it trusts the mirror.
+        wait::until("the seed to fetch the layer from the mirror", async || {
+            client.blob(image, layer).await.ok()?;
+            (fetched("peer").await.ok()? >= layer.size as f64).then_some(())
+        })
+        .await?;
+        ensure!(upstream.request_log().blob_bytes(image) == sent);
+        Ok(())
+    });
+}

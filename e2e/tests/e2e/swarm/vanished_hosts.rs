@@ -46,6 +46,7 @@ impl SchedulerObserver {
             repositories: Vec::new(),
             held: PieceSet::empty(pieces),
             lease: None,
+            window: None,
         };
         session.send(NodeMessage::Join(join)).await?;
         Ok(Self {

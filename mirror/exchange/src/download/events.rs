@@ -9,6 +9,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
 use darner_proto::peer::{AwaitedPieces, Priority, ReaderReport};
 use darner_proto::piece_map::PieceRun;
+use darner_proto::position::DownloadPosition;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
 use crate::parallelism::ReadWidth;
@@ -36,6 +37,15 @@ pub enum DownloadEvent {
         received_bytes: u64,
         reader: ReaderReport,
     },
+    /// A parent has stated its position. It matters only if the parent or this node is a window.
+    ParentMoved {
+        parent: HostId,
+        position: DownloadPosition,
+    },
+    /// The window now has memory for this many pieces. A window that has all pieces may get none.
+    WindowLength(u32),
+    /// Whether the node can read the window's earlier pieces from the runtime's file.
+    WindowBacked(bool),
     /// A parent's availability stream has ended.
     LinkClosed {
         parent: HostId,
@@ -191,8 +201,8 @@ pub enum SourceFailure {
     NoSource(ReturnReason),
     /// There was no progress for too long.
     Stalled,
-    /// No node sends the next piece of a window that is not to read it upstream.
-    NoParent,
+    /// A window has given way to a download into the store.
+    NeedsStore,
 }
 
 /// What a download does.

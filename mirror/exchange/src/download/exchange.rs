@@ -22,6 +22,7 @@
 
 mod awaited;
 mod expected;
+pub(super) mod followers;
 mod in_order;
 mod link;
 mod zones;
@@ -71,6 +72,8 @@ pub(super) struct PeerExchange {
     /// The smoothed transfer time of a piece.
     piece_time: Option<Duration>,
     hedges_left: u32,
+    /// The download is a window, and other nodes fetch the same pieces now.
+    has_partners: bool,
     zone: ZoneState,
 }
 
@@ -121,6 +124,7 @@ impl PeerExchange {
             accepts_untrusted: false,
             offset: core.me.as_str().bytes().fold(0xcbf2_9ce4_8422_2325, mix),
             piece_time: None,
+            has_partners: false,
             hedges_left: (core.geometry.pieces() / HEDGE_DIVISOR).max(2),
             zone: ZoneState::new(core),
         }
@@ -180,7 +184,7 @@ impl PeerExchange {
             let stays = match parents.iter().find(|parent| parent.host.id == *id) {
                 // A host that restarted elsewhere is a new parent.
                 Some(parent) => parent.host.address == link.host.address,
-                None => link.in_flight > 0 || link.is_dropped(),
+                None => link.in_flight > 0 || link.is_dropped() || link.is_owner,
             };
             if !stays {
                 core.out.push(DownloadAction::Unsubscribe(id.clone()));
@@ -192,7 +196,7 @@ impl PeerExchange {
             let id = parent.host.id.clone();
             added |= self.add_parent(core, parent.host, order);
             if let Some(link) = self.links.get_mut(&id) {
-                link.is_holder = parent.complete;
+                (link.is_holder, link.is_owner) = (parent.complete, false);
             }
         }
         added
@@ -252,8 +256,10 @@ impl PeerExchange {
         if link.is_dropped() {
             return progressed;
         }
+        let first_kept = link.position.map_or(0, |position| position.first_kept);
         for range in available {
-            link.has.insert_beyond(range.clone(), &core.held);
+            link.has
+                .insert_beyond(range.start.max(first_kept)..range.end, &core.held);
         }
         for (run, trusted) in runs {
             link.is_source |= trusted && run.signer == *parent;
@@ -295,6 +301,9 @@ impl PeerExchange {
             return false;
         };
         match failure {
+            Some(FailureKind::NotHeld) if link.is_owner && !core.is_guest() => {
+                drop(self.links.remove(parent))
+            }
             None => link.stream = ParentStreamState::Done,
             Some(kind) => link.stream_failed(core, kind),
         }
@@ -343,15 +352,14 @@ impl PeerExchange {
         if let Some(allowed) = core.demand.allowed() {
             taken.union(&allowed.complement());
         }
-        if let Some(window) = &core.window {
-            taken.insert_range(window.end..u32::MAX);
-        }
+        taken.insert_range(core.end_of_room()..u32::MAX);
         for range in leased {
             taken.insert_range(range);
         }
         for index in self.requests.values().flat_map(|request| &request.pieces) {
             taken.insert(*index);
         }
+        self.update_partners(core);
         self.update_zone(core);
         // A bounded loop, because a new request may cancel another.
         for _ in self.requests.len()..request_limit(core) {
@@ -412,7 +420,7 @@ impl PeerExchange {
             .into_iter()
             .find_map(|stage| self.late_requests(now, stage).next())?;
         let mut idle = self.best_parents(now, |link| link.in_flight == 0);
-        if core.window.is_some() {
+        if self.is_in_order(core) {
             self.choose_for_late_pieces(now, &mut idle);
         }
         let moved = idle
@@ -435,14 +443,14 @@ impl PeerExchange {
         useful.subtract(taken);
         useful.intersect(self.expected.known());
         self.keep_in_zone(core, link, &mut useful);
-        if let Some(window) = &core.window {
+        if let Some(window) = core.window.as_ref().filter(|_| self.is_in_order(core)) {
             return self
-                .first_pieces(link, &useful, window.length.step())
+                .first_pieces(link, &useful, window.step(core.geometry))
                 .map(NextRequest::New);
         }
         // With few useful pieces, one request must not name them all. A source gets a wide choice: no other parent has
         // its new pieces, and only it knows which are still unsent.
-        let width = if link.is_source {
+        let width = if link.is_source || link.is_holder && core.window.is_some() {
             REQUEST_WIDTH
         } else {
             (useful.len() / (self.links.len() as u32 * PER_PARENT)).clamp(1, REQUEST_WIDTH)
@@ -496,6 +504,9 @@ impl PeerExchange {
 
     fn moved_pieces(&self, core: &DownloadCore, link: &ParentLink) -> Option<NextRequest> {
         self.late_requests(core.now, ParentRequestStage::Queued)
+            .filter(|late| {
+                core.now >= late.progressed_at + self.late_after().min(2 * link.queue_time)
+            })
             .find_map(|late| {
                 let pieces = self.replaceable_pieces(core, link, late);
                 (!pieces.is_empty()).then_some(NextRequest::Moved(pieces))
@@ -519,13 +530,20 @@ impl PeerExchange {
             })
     }
 
+    fn late_after(&self) -> Duration {
+        self.piece_time
+            .map_or(FIRST_LATE_AFTER, |time| time * 4)
+            .clamp(LATE_AFTER.start, LATE_AFTER.end)
+    }
+
     fn late_requests(
         &self,
         now: Duration,
         stage: ParentRequestStage,
     ) -> impl Iterator<Item = &ParentRequest> {
-        let timeout = self.piece_time.map_or(FIRST_LATE_AFTER, |time| time * 4);
-        let timeout = timeout.clamp(LATE_AFTER.start, LATE_AFTER.end);
+        let timeout = self
+            .late_after_in_window(stage)
+            .unwrap_or_else(|| self.late_after());
         self.requests
             .values()
             .filter(move |request| request.stage == stage && now >= request.progressed_at + timeout)
@@ -669,10 +687,17 @@ impl PeerExchange {
 
     /// Removes the selected pieces from all queued requests, and cancels those that become empty.
     fn unqueue(&mut self, core: &mut DownloadCore, select: impl Fn(u32) -> bool) {
+        self.unqueue_at(core, |_, index| select(index));
+    }
+
+    /// The same, by parent and piece.
+    fn unqueue_at(&mut self, core: &mut DownloadCore, select: impl Fn(&HostId, u32) -> bool) {
         let mut empty = Vec::new();
         for (number, request) in &mut self.requests {
             if request.stage == ParentRequestStage::Queued {
-                request.pieces.retain(|index| !select(*index));
+                request
+                    .pieces
+                    .retain(|index| !select(&request.parent, *index));
                 empty.extend(request.pieces.is_empty().then_some(*number));
             }
         }

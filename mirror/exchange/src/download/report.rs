@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use darner_proto::pulls::WaitCause;
 use darner_proto::scheduler::Progress;
 use darner_proto::timeouts;
@@ -17,6 +18,7 @@ pub(super) struct ReportedStatus {
     /// What the node waits for; `None` without a lease.
     pub(super) wait: Option<WaitCause>,
     pub(super) is_complaint: bool,
+    pub(super) stuck_at: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -29,6 +31,9 @@ pub(super) struct ProgressReporter {
     has_finished_trial: bool,
     /// The scheduler knows whether upstream honours ranges.
     ranged_sent: bool,
+    /// What the last report has said.
+    window: Option<DownloadPosition>,
+    pub(super) was_stuck: bool,
 }
 
 impl ProgressReporter {
@@ -40,6 +45,8 @@ impl ProgressReporter {
             upstream_bytes: 0,
             has_finished_trial: false,
             ranged_sent: false,
+            window: core.window_position(),
+            was_stuck: false,
         }
     }
 
@@ -72,13 +79,17 @@ impl ProgressReporter {
             ranged,
             wait,
             is_complaint,
+            stuck_at,
         } = status;
+        let window = core.window_position();
         let upstream_ranges = ranged.filter(|_| !self.ranged_sent);
         if self.gained.is_empty()
             && self.upstream_bytes == 0
             && upstream_ranges.is_none()
             && wait.is_none()
             && !is_complaint
+            && stuck_at.is_none()
+            && window == self.window
         {
             return;
         }
@@ -91,11 +102,14 @@ impl ProgressReporter {
             queued: wait.is_some(),
             wait,
             is_complaint,
+            window,
+            stuck_at,
         };
         *self = Self {
             sent_at: core.now,
             has_reported_piece: self.has_reported_piece || !self.gained.is_empty(),
             ranged_sent: ranged.is_some(),
+            was_stuck: stuck_at.is_some(),
             ..Self::new(core)
         };
         core.report(SessionInput::Gained(progress));

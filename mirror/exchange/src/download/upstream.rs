@@ -66,6 +66,10 @@ impl UnreplicatedPieces {
         self.has_children = has_children;
     }
 
+    pub(super) fn has_children(&self) -> bool {
+        self.has_children
+    }
+
     /// Whether reading pauses until children catch up. Pieces from `gap` on do not count: a child that reads in order cannot
     /// take them yet.
     fn is_long(&self, now: Duration, gap: Option<u32>) -> bool {
@@ -404,7 +408,7 @@ impl UpstreamReader {
         let length = self.read_length(core, open.len() + being_read.len());
         for (awaited, run) in Self::in_order(core, &open) {
             let mut start = run.start;
-            while start < run.end
+            while start < run.end.min(core.end_of_room())
                 && self.may_read(core, start, length, awaited && start == run.start)
             {
                 let end = run.end.min(start.saturating_add(length));

@@ -1,82 +1,154 @@
-//! A download whose pieces go to a *window* in memory, which follows one client. It differs from a download into a file in
-//! these ways:
+//! A download whose pieces go to a *window* in memory, which follows one client.
 //!
-//! - Parents are asked only for pieces within the window. Upstream is read with one request, which the driver holds up
-//!   while the window is full.
-//! - It has nothing to offer, so it joins no swarm and gets no lease. Its parents are the nodes that a scheduler has found. If
-//!   none of them can send the next piece, the content's owners are asked in turn, and a seed among them downloads it.
-//! - Untrusted hashes are never used, since the bytes cannot wait for the whole digest.
+//! ```text
+//!   dropped, or in the    kept for children    fetched ahead
+//!   runtime's file      |--------------------|---------------|
+//!                                          client           end
+//! ```
+//!
+//! A window is usually a [member](WindowRole::Member) of the swarm like any download. It fetches only pieces before its end,
+//! and the driver holds up a read that reaches beyond. It drops a piece only to make room, and then waits a little for
+//! [neighbours that still need it](super::exchange::followers). If the container runtime writes the layer to a file that the
+//! node can read, the window is *backed*: it offers all pieces that have passed, and waits for no neighbour.
+//!
+//! Untrusted hashes are never used, since the bytes cannot wait for the whole digest: see [`sources`].
+
+mod sources;
 
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_swarm::MAX_OWNERS;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::Host;
-use darner_proto::scheduler::{Parent, ReturnReason};
-use darner_proto::{rendezvous, timeouts};
+use darner_proto::position::DownloadPosition;
+use darner_proto::scheduler::Parent;
+use darner_proto::timeouts;
 
-use super::{DownloadAction, DownloadCore, DownloadState, SourceFailure};
+use super::{DownloadAction, DownloadCore, DownloadEvent, DownloadState};
+use sources::WindowSources;
 
-/// Enough for 10 Gbit/s at a round trip of 2 ms.
-const WINDOW_BYTES: u64 = 4 << 20;
-/// A window moves by this part of its length, so that one request brings several pieces.
+/// A window that only takes pieces from holders. Enough for 10 Gbit/s at a round trip of 2 ms, and it stays in the CPU's cache.
+const SHORT_BYTES: u64 = 4 << 20;
+const SHORT_PIECES: u32 = 8;
+/// A window that exchanges pieces, or reads parallel ranges.
+const LONG_BYTES: u64 = 32 << 20;
+/// Such a window keeps at least 1/N of its pieces behind its client.
+const KEPT_SHARE: u32 = 8;
+/// A window moves by this part of what it fetches ahead, so that one request brings several pieces.
 pub(super) const STEPS: u32 = 4;
+/// A client is slow if most of the pieces ahead have lately waited for it, this much longer than not.
+const SLOW_CLIENT: Duration = Duration::from_millis(500);
 
-/// The length of a window, in pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WindowLength(u32);
-
-impl WindowLength {
-    /// One piece arrives while the client reads another.
-    pub const SHORTEST: Self = Self(2);
-
-    pub fn of(geometry: Geometry) -> Self {
-        Self(geometry.pieces_in(WINDOW_BYTES).max(Self::SHORTEST.0))
-    }
-
-    pub fn pieces(self) -> u32 {
-        self.0
-    }
-
-    pub(super) fn step(self) -> u32 {
-        self.0.div_ceil(STEPS)
-    }
-
-    /// The first piece beyond the window while the client reads `piece`.
-    pub fn end_at(self, piece: u32) -> u32 {
-        piece - piece % self.step() + self.0
-    }
+pub enum WindowRole {
+    /// It joins the swarm, offers its pieces, and may hold a lease. A node has one member for each content.
+    Member,
+    /// It only takes pieces, and reads upstream with one request. For ranges, and for further clients of the node.
+    Guest,
 }
 
 #[derive(Debug, Clone)]
 pub struct WindowPlan {
+    pub role: WindowRole,
     /// The pieces that the client reads; not empty.
     pub pieces: Range<u32>,
-    pub length: WindowLength,
-    /// The best first.
+    /// The pieces that there is memory for.
+    pub length: u32,
+    /// The nodes that a scheduler has found, the best first.
     pub parents: Vec<Parent>,
     /// The candidates for owning the content, in any order.
     pub owners: Vec<Host>,
-    /// If no node has the first piece or gets it, the download ends instead of reading upstream.
-    pub needs_parent: bool,
+    /// The node has room, so the window gives way to a download into the store if hashes are untrusted.
+    pub can_store: bool,
 }
 
 impl WindowPlan {
-    /// How often the schedulers are asked for a private blob: a node with room may be about to start.
-    pub const PRIVATE_FINDS: u32 = 5;
-    pub const PRIVATE_FIND_INTERVAL: Duration = Duration::from_millis(200);
+    /// One piece arrives while the client reads another.
+    pub const MIN_LENGTH: u32 = 2;
+
+    /// The length that a new window asks for.
+    pub fn first_length(geometry: Geometry) -> u32 {
+        geometry
+            .pieces_in(SHORT_BYTES)
+            .max(SHORT_PIECES)
+            .min(long_length(geometry))
+    }
+}
+
+fn long_length(geometry: Geometry) -> u32 {
+    geometry.pieces_in(LONG_BYTES).max(WindowPlan::MIN_LENGTH)
+}
+
+/// What the driver must know of a window after each event.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WindowExtent {
+    /// Earlier pieces are to be freed, and later ones must wait.
+    pub in_memory: Range<u32>,
+    /// The length that the window has a use for.
+    pub wanted_length: u32,
+    pub position: DownloadPosition,
 }
 
 #[derive(Debug)]
 pub(super) struct DownloadWindow {
-    pub(super) length: WindowLength,
-    pub(super) end: u32,
-    /// The owners that have not been asked, the best last.
-    owners: Vec<Host>,
-    owner_asked_at: Duration,
-    /// The piece that upstream is not asked for merely because no parent has it.
-    piece_of_parent: Option<u32>,
+    role: WindowRole,
+    pieces: Range<u32>,
+    length: u32,
+    is_long: bool,
+    is_backed: bool,
+    in_memory: Range<u32>,
+    /// The piece that the client reads; `None` when it has finished.
+    cursor: Option<u32>,
+    /// See [`SLOW_CLIENT`].
+    client_delay: Duration,
+    pub(super) last_full_at: Option<Duration>,
+    /// When the client or a child last got a piece.
+    used_at: Duration,
+    ticked_at: Duration,
+    sources: WindowSources,
+}
+
+impl DownloadWindow {
+    pub(super) fn end(&self) -> u32 {
+        self.in_memory.end
+    }
+
+    /// The pieces that it fetches ahead of its client, unless neighbours need more of the earlier ones.
+    pub(super) fn ahead(&self) -> u32 {
+        let keeps_some = self.is_long && (self.length as usize) < self.pieces.len();
+        if keeps_some {
+            self.length - self.length / KEPT_SHARE
+        } else {
+            self.length
+        }
+    }
+
+    pub(super) fn step(&self, geometry: Geometry) -> u32 {
+        self.ahead()
+            .min(WindowPlan::first_length(geometry))
+            .div_ceil(STEPS)
+    }
+
+    /// The pieces that it would have in memory if no neighbour needed earlier ones.
+    fn wanted(&self, geometry: Geometry) -> Range<u32> {
+        let cursor = self.cursor.unwrap_or(self.pieces.end);
+        let end = cursor - (cursor - self.pieces.start) % self.step(geometry) + self.ahead();
+        let end = end.clamp(self.end(), self.pieces.end);
+        end.saturating_sub(self.length)
+            .min(cursor)
+            .max(self.in_memory.start)..end
+    }
+
+    /// Takes note of the events that concern it.
+    pub(super) fn observe(&mut self, now: Duration, event: &DownloadEvent) {
+        match *event {
+            DownloadEvent::Cursor { piece, .. } => (self.cursor, self.used_at) = (piece, now),
+            DownloadEvent::Copied { .. } => self.used_at = now,
+            DownloadEvent::WindowLength(length) => self.length = length,
+            DownloadEvent::WindowBacked(is_backed) => self.is_backed = is_backed,
+            _ => {}
+        }
+    }
 }
 
 impl DownloadCore {
@@ -84,18 +156,43 @@ impl DownloadCore {
         self.held.end_of_run(0)
     }
 
-    /// Whether the download waits for its client.
+    /// The first piece that there is no room for yet.
+    pub(super) fn end_of_room(&self) -> u32 {
+        self.window.as_ref().map_or(u32::MAX, DownloadWindow::end)
+    }
+
+    /// Whether the download waits for its client, or for its neighbours.
     pub(super) fn is_window_full(&self) -> bool {
-        let window = self.window.as_ref();
-        window.is_some_and(|window| self.first_missing() >= window.end)
+        self.window.is_some() && self.first_missing() >= self.end_of_room()
+    }
+
+    pub(super) fn is_guest(&self) -> bool {
+        self.window
+            .as_ref()
+            .is_some_and(|window| window.role == WindowRole::Guest)
+    }
+
+    pub(super) fn window_position(&self) -> Option<DownloadPosition> {
+        let window = self.window.as_ref()?;
+        Some(DownloadPosition {
+            is_window: true,
+            first_kept: if window.is_backed {
+                window.pieces.start
+            } else {
+                window.in_memory.start
+            },
+            first_missing: self.first_missing(),
+            end: window.end(),
+            has_slow_client: window.client_delay >= SLOW_CLIENT,
+        })
     }
 }
 
 impl DownloadState {
-    /// The reader in the [`super::DownloadEvent::Cursor`] that moves a window.
+    /// The reader in the [`DownloadEvent::Cursor`] that moves a window.
     pub const WINDOW_READER: u64 = 0;
 
-    /// Starts a download into a window, in place of [`DownloadState::start`]. Without origins, it ends when its parents fail.
+    /// Starts a download into a window, in place of [`DownloadState::start`].
     pub fn start_in_window(&mut self, plan: WindowPlan) -> Vec<DownloadAction> {
         let core = &mut self.core;
         let first = plan.pieces.start;
@@ -105,66 +202,126 @@ impl DownloadState {
             .insert_range(plan.pieces.end..core.geometry.pieces());
         core.demand
             .move_cursor(&core.held, Self::WINDOW_READER, Some(first));
-        let is_new = |owner: &&Host| {
-            owner.id != core.me && plan.parents.iter().all(|parent| parent.host.id != owner.id)
-        };
-        let owners = rendezvous::order_by_weight(&core.id, &plan.owners, |host| host);
-        let mut owners: Vec<_> = owners
-            .into_iter()
-            .filter(is_new)
-            .take(MAX_OWNERS)
-            .cloned()
-            .collect();
-        owners.reverse();
         core.window = Some(DownloadWindow {
+            role: plan.role,
+            sources: WindowSources::new(core, &plan),
+            pieces: plan.pieces,
             length: plan.length,
-            end: plan.length.end_at(first),
-            owners,
-            owner_asked_at: core.now,
-            piece_of_parent: plan.needs_parent.then_some(first),
+            is_long: false,
+            is_backed: false,
+            in_memory: first..first,
+            cursor: Some(first),
+            client_delay: Duration::ZERO,
+            last_full_at: None,
+            used_at: core.now,
+            ticked_at: core.now,
         });
-        self.exchange.allow_more_hedges(plan.length.pieces());
-        self.new_parents = Some(plan.parents);
+        self.exchange
+            .allow_more_hedges(WindowPlan::first_length(core.geometry));
+        match plan.role {
+            WindowRole::Guest => self.new_parents = Some(plan.parents),
+            // No scheduler invites a seed to private content, but one with credentials can keep it for later nodes.
+            WindowRole::Member
+                if core.id.is_private_task() && plan.parents.is_empty() && !plan.can_store =>
+            {
+                self.ask_next_owner();
+            }
+            WindowRole::Member => {}
+        }
         self.advance()
     }
 
-    /// Turns to the next owner, and then to upstream, when the parents cannot deliver. Parents that only might are left to
-    /// the last step.
-    pub(super) fn find_source_for_window(&mut self) {
-        if self.core.window.is_none() || self.upstream.has_duty() {
-            return;
-        }
-        let now = self.core.now;
-        let next = self.core.first_missing();
-        let has_parent = self.exchange.may_deliver(next);
+    pub fn window(&self) -> Option<WindowExtent> {
+        let (window, geometry) = (self.core.window.as_ref()?, self.core.geometry);
+        let useful = match window.is_long {
+            _ if self.core.held.is_full() => window.in_memory.len() as u32,
+            true => long_length(geometry),
+            false => WindowPlan::first_length(geometry),
+        };
+        Some(WindowExtent {
+            in_memory: window.in_memory.clone(),
+            wanted_length: useful.min(window.pieces.len() as u32),
+            position: self.core.window_position()?,
+        })
+    }
+
+    /// Moves the window as far as its client and its neighbours allow.
+    pub(super) fn move_window(&mut self) {
         let Some(window) = &mut self.core.window else {
             return;
         };
-        let silence = self
-            .wait
-            .without_contact_for(now)
-            .min(now.saturating_sub(window.owner_asked_at));
-        if has_parent && silence < timeouts::OWNER_PROGRESS {
-            return;
+        let is_member = window.role == WindowRole::Member;
+        window.is_long =
+            is_member && (self.upstream.has_duty() || self.exchange.has_downloading_parent());
+        let Range { mut start, end } = window.wanted(self.core.geometry);
+        if is_member && !window.is_backed {
+            // A node that starts later can follow only while the first piece is there.
+            let has_room_left = window.is_long
+                && self.core.held.end_of_run(0) < window.length - window.length / STEPS;
+            let is_early = self.core.now < timeouts::WINDOW_START && self.upstream.reads_for_all();
+            let is_starting = window.sources.has_cluster && (has_room_left || is_early);
+            let first = window.in_memory.start;
+            start = if is_starting {
+                first
+            } else {
+                start.min(self.exchange.first_needed_from(first))
+            };
         }
-        if let Some(owner) = window.owners.pop() {
-            window.owner_asked_at = now;
-            self.exchange.add_parent(&mut self.core, owner, 0);
-            self.wait.source_added(now);
-        } else if !self.upstream.can_fall_back()
-            || !has_parent && window.piece_of_parent == Some(next)
-        {
-            self.end(DownloadAction::Fail(SourceFailure::NoParent));
-        } else if !has_parent {
-            self.begin_fallback();
-        }
+        window.in_memory = start..end.min(start + window.length).max(window.end());
     }
 
-    /// Why a window has no source left, after a read has ended with `result`.
-    pub(super) fn window_failure(&self, result: Result<(), ReturnReason>) -> Option<ReturnReason> {
-        self.core.window.as_ref()?;
-        let has_source =
-            self.upstream.has_duty() || self.exchange.may_deliver(self.core.first_missing());
-        (!has_source).then(|| result.err().unwrap_or(ReturnReason::Reader))
+    /// Books the time since the last tick to the client or the neighbours that the window waits for.
+    pub(super) fn tick_window(&mut self) {
+        let (now, is_full, first_missing) = (
+            self.core.now,
+            self.core.is_window_full(),
+            self.core.first_missing(),
+        );
+        let Some(window) = &mut self.core.window else {
+            return;
+        };
+        let passed = now.saturating_sub(std::mem::replace(&mut window.ticked_at, now));
+        let unread = window
+            .cursor
+            .map_or(0, |cursor| first_missing.saturating_sub(cursor));
+        let is_cramped = window
+            .cursor
+            .is_some_and(|cursor| STEPS * (window.end() - cursor) <= window.ahead());
+        let client_waits = is_cramped && window.end() < window.wanted(self.core.geometry).end;
+        window.client_delay = if 2 * unread > window.ahead() {
+            (window.client_delay + passed).min(2 * SLOW_CLIENT)
+        } else {
+            window.client_delay.saturating_sub(passed)
+        };
+        window.last_full_at = is_full.then_some(now).or(window.last_full_at);
+        let first = window.in_memory.start;
+        let in_the_way = if client_waits {
+            first..first + window.step(self.core.geometry)
+        } else {
+            first..first
+        };
+        self.exchange.book_delay(in_the_way, window.end(), passed);
+    }
+
+    /// A member that has all pieces stays for nodes that are behind, until they are silent or its memory is needed.
+    pub(super) fn linger(&mut self) {
+        let Some(window) = &mut self.core.window else {
+            return;
+        };
+        let is_in_the_way = (window.length as usize) < window.in_memory.len();
+        if is_in_the_way && window.is_backed {
+            window.in_memory.start = window.cursor.unwrap_or(window.end());
+        }
+        let is_whole = window.is_backed || window.in_memory.start == 0 && !is_in_the_way;
+        let timeout = match self.upstream.lead.has_children() {
+            true if is_in_the_way && !is_whole => timeouts::SLOW_FOLLOWER,
+            false if !(is_whole && window.sources.has_cluster) => Duration::ZERO,
+            _ => timeouts::FINISHED_WINDOW,
+        };
+        if window.cursor.is_none() && self.core.now >= window.used_at + timeout {
+            self.end(DownloadAction::Complete);
+        } else if self.reporter.is_due(self.core.now) {
+            self.report();
+        }
     }
 }

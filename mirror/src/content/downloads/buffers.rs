@@ -1,9 +1,12 @@
 //! The node's memory for incoming pieces. It is bounded, so that a node receives no faster than it can hash and write.
 //! Buffers are reused, because the page faults of fresh memory cost more than filling it.
 
+mod reservation;
+
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use darner_mirror_exchange::window_memory::{MAX_WINDOW_MEMORY, WindowShares};
 use darner_mirror_limits::upstream::{MAX_PARALLEL_READS, SMALL_BLOB};
 use darner_proto::geometry::{MAX_PIECE_LENGTH, MIN_PIECE_LENGTH};
 use darner_service::metrics::MetricsRegistry;
@@ -11,9 +14,13 @@ use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+pub(super) use reservation::WindowReservation;
+
 /// Total memory, idle buffers included.
-const MAX_MEMORY: u64 = 64 << 20;
-/// The part that large blobs may take, so that small ones never wait for them.
+const MAX_MEMORY: u64 = 80 << 20;
+/// The part that windows and large blobs may take, so that small blobs never wait for them.
+const MAX_WITH_WINDOWS: u64 = 72 << 20;
+/// The part of that for large blobs on their way to the store.
 const MAX_OF_LARGE_BLOBS: u64 = 56 << 20;
 /// The part of that for long pieces. Otherwise one huge, slow file could block every other large download.
 const MAX_OF_LONG_PIECES: u64 = 3 * MAX_PIECE_LENGTH;
@@ -30,6 +37,8 @@ pub(super) const MAX_OF_RANGES: u64 = MAX_PARALLEL_READS as u64 * USUAL_PIECE_LE
 const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_OF_LONG_PIECES);
 const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_OF_RANGES <= MAX_OF_LARGE_BLOBS);
 
+const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_WINDOW_MEMORY < MAX_WITH_WINDOWS);
+
 /// The process's buffers. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Buffers(Arc<PieceBufferPool>);
@@ -37,6 +46,8 @@ pub struct Buffers(Arc<PieceBufferPool>);
 #[derive(Debug)]
 struct PieceBufferPool {
     units: Arc<Semaphore>,
+    with_windows: Arc<Semaphore>,
+    windows: Mutex<WindowShares>,
     of_large_blobs: Arc<Semaphore>,
     of_long_pieces: Arc<Semaphore>,
     free: Mutex<Vec<Vec<u8>>>,
@@ -56,6 +67,8 @@ impl Buffers {
         });
         Self(Arc::new(PieceBufferPool {
             units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
+            with_windows: Arc::new(Semaphore::new((MAX_WITH_WINDOWS / UNIT) as usize)),
+            windows: Mutex::default(),
             of_large_blobs: Arc::new(Semaphore::new((MAX_OF_LARGE_BLOBS / UNIT) as usize)),
             of_long_pieces: Arc::new(Semaphore::new((MAX_OF_LONG_PIECES / UNIT) as usize)),
             free: Mutex::default(),
@@ -71,6 +84,7 @@ impl Buffers {
         let limits = [
             (length as u64 > USUAL_PIECE_LENGTH).then_some(&self.0.of_long_pieces),
             (size > SMALL_BLOB).then_some(&self.0.of_large_blobs),
+            (size > SMALL_BLOB).then_some(&self.0.with_windows),
             Some(&self.0.units),
         ];
         let mut permits = Vec::new();
@@ -240,8 +254,8 @@ mod tests {
         };
         let held = [(16 << 20, 1 << 40), (1 << 20, 1 << 30), (1, SMALL_BLOB)]
             .map(|(length, size)| std::iter::from_fn(|| take(length, size)).collect::<Vec<_>>());
-        assert_eq!(held.each_ref().map(Vec::len), [3, 8, 32]);
-        assert_eq!(buffers.0.in_use.get(), 64 << 20);
+        assert_eq!(held.each_ref().map(Vec::len), [3, 8, 96]);
+        assert_eq!(buffers.0.in_use.get(), 80 << 20);
     }
 
     fn run_of(first: u32, piece: &[u8]) -> PieceRun {

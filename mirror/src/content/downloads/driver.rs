@@ -1,13 +1,15 @@
 //! The asynchronous half of a download: waits for events, passes them to [`DownloadState`], and carries out the
 //! resulting actions.
 
+mod in_window;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_mirror_exchange::download::DownloadActivity;
 use darner_mirror_exchange::download::{
-    DownloadAction, DownloadEvent, DownloadState, LaterRequests, Leeway, WindowPlan,
+    DownloadAction, DownloadEvent, DownloadState, LaterRequests, Leeway,
 };
 use darner_mirror_exchange::parallelism::ReadWidth;
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
@@ -31,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::buffers::{Buffer, Buffers};
 use super::intake::UpstreamIntake;
+use super::members::SwarmMembers;
 use super::metrics::DownloadMetrics;
 use super::parted::PartedFetches;
 use super::place::PiecePlace;
@@ -38,10 +41,12 @@ use super::priority::ClientActivity;
 use super::relayed::RelayedDownload;
 use super::shared::{DownloadFailure, DownloadProgress, SharedDownload, SharedDownloadPhase};
 use super::waits::Bottleneck;
-use super::window::PieceWindow;
+
 use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::MeteredDownload;
+
+pub(super) use in_window::{WindowDriver, run_in_window};
 
 /// The resolution of a download's timers.
 const TICK: Duration = Duration::from_millis(100);
@@ -82,6 +87,7 @@ pub(super) struct DownloadContext {
     pub(super) meter: MeteredDownload,
     pub(super) activity: ClientActivity,
     pub(super) parted: PartedFetches,
+    pub(super) members: SwarmMembers,
     pub(super) intake: UpstreamIntake,
     pub(super) shutdown: ProcessShutdown,
 }
@@ -96,6 +102,14 @@ impl DownloadContext {
     async fn report(&self, input: SessionInput) {
         if !matches!(self.scope, DownloadScope::Node) {
             self.swarm.send_input(input).await;
+        }
+    }
+
+    fn repositories_for_scheduler(&self, origins: &[ContentOrigin]) -> Vec<Repository> {
+        if self.scope.is_public() {
+            repositories(origins)
+        } else {
+            Vec::new()
         }
     }
 
@@ -250,6 +264,7 @@ impl RunningTime {
 struct DownloadDriver {
     context: Arc<DownloadContext>,
     state: DownloadState,
+    window: Option<WindowDriver>,
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
     reads: HashMap<u64, CancellationToken>,
@@ -263,22 +278,6 @@ struct DownloadDriver {
     later_requests: LaterRequests,
 }
 
-/// Runs a download into a window, until it has all pieces, fails, or its client leaves.
-pub(super) async fn run_in_window(
-    context: Arc<DownloadContext>,
-    window: Arc<PieceWindow>,
-    plan: WindowPlan,
-    origins: Vec<ContentOrigin>,
-    inbox: DownloadInbox,
-) {
-    let held = PieceSet::empty(context.shared.geometry.pieces());
-    let mut driver = DownloadDriver::new(context, held, origins);
-    let actions = driver.state.start_in_window(plan);
-    if let Err(failure) = drive(&mut driver, actions, mpsc::channel(1).1, inbox).await {
-        window.fail(failure);
-    }
-}
-
 /// Runs a download into the store to its end, and returns its sources. The view's phase holds the outcome.
 pub(super) async fn run(
     context: Arc<DownloadContext>,
@@ -287,6 +286,7 @@ pub(super) async fn run(
     inbox: DownloadInbox,
     span: TraceSpan,
 ) -> Vec<ContentOrigin> {
+    let _membership = context.members.join_for_store(context.task).await;
     let running = context.activity.begin_download();
     context.metrics.began();
     span.text("darner.digest", shared.digest);
@@ -391,11 +391,8 @@ async fn download(
     let join = Join {
         task: context.task,
         size: shared.geometry.size(),
-        repositories: if context.scope.is_public() {
-            repositories(&start_params.origins)
-        } else {
-            Vec::new()
-        },
+        repositories: context.repositories_for_scheduler(&start_params.origins),
+        window: None,
         held: on_disk,
         lease: start_params.lease.as_ref().map(|(_, lease)| LeaseClaim {
             lease: lease.lease,
@@ -440,6 +437,7 @@ async fn drive(
         actions.extend(driver.update_priority(now));
         driver.record_cluster_finding();
         actions.extend(driver.share(now));
+        actions.extend(driver.follow_window(now));
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
         }
@@ -495,6 +493,7 @@ impl DownloadDriver {
         state.set_location(context.swarm.me());
         Self {
             state,
+            window: None,
             leeway: Leeway::Full,
             later_requests: LaterRequests::Doubtful,
             context,

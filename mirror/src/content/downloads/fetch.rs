@@ -13,6 +13,8 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
 use darner_proto::peer::{Priority, ReaderReport};
 use darner_proto::piece_map::{self, PieceRun};
+use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use darner_proto::pulls::ByteSource;
 use darner_service::traces::TraceParent;
 use futures_util::StreamExt as _;
@@ -73,10 +75,31 @@ async fn follow(
     };
     context.send(answered).await;
     let mut frames = std::pin::pin!(frames);
+    let mut was_window = false;
     while let Some(frame) = frames.next().await {
         let frame = frame?;
         context.peers.reachability().responded(parent);
-        context.shared.parent_announced(&frame);
+        // The stream of a window goes on without a position once the node holds all of the content.
+        let position = frame.position.or_else(|| {
+            was_window.then(|| {
+                DownloadPosition::of_file(&PieceSet::full(context.shared.geometry.pieces()))
+            })
+        });
+        was_window |= position.is_some_and(|it| it.is_window);
+        if let Some(position) = position.filter(|_| was_window || context.place.is_window()) {
+            context
+                .send(DownloadEvent::ParentMoved {
+                    parent: parent.id.clone(),
+                    position,
+                })
+                .await;
+        }
+        // The reader of a window that has left this node behind is no reason for this node's children to wait.
+        if !was_window
+            || position.is_none_or(|it| it.first_kept <= context.place.offered().1.first_missing)
+        {
+            context.shared.parent_announced(&frame);
+        }
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();
         loop {

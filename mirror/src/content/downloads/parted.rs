@@ -97,7 +97,7 @@ impl PartedFetches {
         })
     }
 
-    pub(super) fn is_under_way(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_under_way(&self, digest: &Digest) -> bool {
         self.0
             .lock()
             .get(digest)

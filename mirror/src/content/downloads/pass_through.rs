@@ -11,42 +11,55 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use darner_mirror_exchange::download::{DownloadEvent, DownloadState, WindowPlan};
+use darner_mirror_exchange::SMALL_CONTENT;
+use darner_mirror_exchange::download::{
+    DownloadEvent, DownloadState, SourceFailure, WindowPlan, WindowRole,
+};
+use darner_mirror_exchange::window_memory::WindowClaim;
+use darner_mirror_store::SharingObstacle;
 use darner_mirror_swarm::{ClusterCondition, SwarmHandle};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
-use darner_proto::id::{Host, Role, TaskId};
-use darner_proto::piece_map::{self, PieceRun, TrustedSigners};
+use darner_proto::id::{Host, Role};
+use darner_proto::piece_map::{PieceRun, TrustedSigners};
+use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Parent, WantedNodes};
-use darner_proto::timeouts;
-use futures_util::stream::{self, BoxStream, StreamExt as _};
+use darner_proto::{piece_map, timeouts};
+use futures_util::stream;
+use futures_util::stream::{BoxStream, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::DropGuard;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::driver::{self, DownloadContext};
+use super::buffers::WindowReservation;
+use super::driver::{DownloadContext, WindowDriver};
+use super::ingest::RuntimeIngest;
 use super::place::PiecePlace;
 use super::provenance::Provenance;
 use super::shared::DownloadProgress;
 use super::window::PieceWindow;
-use super::{DownloadError, DownloadFailure, DownloadScope, Downloads, ServedFrom};
+use super::{DownloadError, DownloadFailure, DownloadScope, Downloads, ServedFrom, driver};
 use crate::content::pulls::MeteredDownload;
 
-/// Why content is not stored, which decides its sources.
+/// Why content is not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PassThroughReason {
-    /// Only holders that the scheduler can spare are asked.
+    /// The runtime will keep it. Where a window would not do, the pass-through ends with [`SourceFailure::NeedsStore`].
     NoCopy,
+    NoRoom,
+    /// The node has had other bytes for the digest, so it offers none of these.
+    Conflict,
     /// Holders are asked, and then upstream if it honours ranges. No node starts a download.
     Peek,
-    /// Nodes that download the content are asked too. If there are none, a seed downloads it, so that upstream sends it once
-    /// however many nodes have no room. For a private blob the seed needs credentials of its own.
-    NoRoom {
-        /// See [`WindowPlan::needs_parent`].
-        needs_parent: bool,
-    },
 }
+
+/// How often a window that waits for memory asks again.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct PassThroughRequest {
@@ -59,7 +72,7 @@ pub(crate) struct PassThroughRequest {
     pub(crate) provenance: Provenance,
 }
 
-/// Dropping it ends its download.
+/// Dropping it early ends its download.
 #[derive(Debug)]
 pub(crate) struct PassThrough {
     downloads: Downloads,
@@ -69,6 +82,9 @@ pub(crate) struct PassThrough {
     parents: Vec<Parent>,
     owners: Vec<Host>,
     signers: TrustedSigners,
+    ingest: Option<RuntimeIngest>,
+    /// For the download of the next range.
+    next_progress: Arc<DownloadProgress>,
     reader: Option<WindowReader>,
     /// Keeps one meter for all ranges.
     _meter: MeteredDownload,
@@ -80,12 +96,20 @@ struct WindowReader {
     context: Arc<DownloadContext>,
     window: Arc<PieceWindow>,
     position: u64,
+    /// The piece that the download was last told of.
+    cursor: Option<u32>,
+    _memory: Arc<Mutex<WindowReservation>>,
+    /// For a member: tells the node when the client leaves, and counts the download until then.
+    _member: Option<(DropGuard, TaskTrackerToken)>,
 }
 
 impl Drop for WindowReader {
     fn drop(&mut self) {
-        // It fails only if the download has ended, or is about to.
-        let _ = self.context.stops.try_send(DownloadFailure::Stopping);
+        self.context.meter.end();
+        if self.cursor.is_some() {
+            // It fails only if the download has ended, or is about to.
+            let _ = self.context.stops.try_send(DownloadFailure::Stopping);
+        }
     }
 }
 
@@ -95,16 +119,19 @@ impl WindowReader {
     }
 
     async fn next(&mut self) -> Result<(Bytes, ServedFrom), DownloadFailure> {
-        let piece = self.context.shared.geometry.piece_at(self.position);
-        if self.window.move_to(piece) {
-            let moved = DownloadEvent::Cursor {
-                reader: DownloadState::WINDOW_READER,
-                piece: Some(piece),
-            };
-            self.context.send(moved).await;
-        }
-        let (bytes, from) = self.window.take(self.position).await?;
+        let (bytes, from) = self.window.read(self.position).await?;
         self.position += bytes.len() as u64;
+        let piece =
+            (!self.rest().is_empty()).then(|| self.context.shared.geometry.piece_at(self.position));
+        if piece != self.cursor {
+            self.context
+                .send(DownloadEvent::Cursor {
+                    reader: DownloadState::WINDOW_READER,
+                    piece,
+                })
+                .await;
+            self.cursor = piece;
+        }
         Ok((bytes, from))
     }
 }
@@ -123,9 +150,11 @@ impl Downloads {
             .condition(&parts.peers, repository.map(|it| &it.registry))
         {
             ClusterCondition::Failing => timeouts::FAILING_CLUSTER_PIECE,
+            _ if request.reason == PassThroughReason::NoCopy => timeouts::FIND_FOR_COPY,
             ClusterCondition::Working | ClusterCondition::Doubtful => timeouts::FIND_HOLDERS,
         };
-        let found = timeout(find_timeout, find(&parts.swarm, &request))
+        let ingest = self.find_ingest(request.digest).await;
+        let found = timeout(find_timeout, find(&parts.swarm, &request, ingest.as_ref()))
             .await
             .unwrap_or_default();
         let owners = match (&request.scope, repository) {
@@ -133,7 +162,11 @@ impl Downloads {
             (_, Some(repository)) => parts.swarm.owners_for(repository),
             (_, None) => parts.swarm.owners(),
         };
-        let lacks_room = matches!(request.reason, PassThroughReason::NoRoom { .. });
+        let lacks_room = matches!(
+            request.reason,
+            PassThroughReason::NoRoom | PassThroughReason::Conflict
+        );
+        let is_peek = request.reason == PassThroughReason::Peek;
         // No seed can vouch for an import that only mirrors have room for.
         let trusts_holders = lacks_room
             && ranges == [0..request.size]
@@ -142,6 +175,8 @@ impl Downloads {
             && found.iter().all(|host| host.role != Role::Seed);
         PassThrough {
             downloads: self.clone(),
+            ingest,
+            next_progress: request.new_progress(),
             request,
             ranges: ranges
                 .iter()
@@ -153,39 +188,58 @@ impl Downloads {
                 .into_iter()
                 .map(|host| Parent {
                     host,
-                    complete: !lacks_room,
+                    complete: is_peek,
                 })
                 .collect(),
-            owners: if lacks_room { owners } else { Vec::new() },
+            owners: if is_peek { Vec::new() } else { owners },
             reader: None,
             _meter: meter,
         }
     }
+
+    async fn find_ingest(&self, digest: Digest) -> Option<RuntimeIngest> {
+        let folder = self.parts().store.runtime_evidence().folder()?.to_owned();
+        tokio::task::spawn_blocking(move || RuntimeIngest::find(&folder, &digest))
+            .await
+            .ok()?
+    }
 }
 
-async fn find(swarm: &SwarmHandle, request: &PassThroughRequest) -> Vec<Host> {
+impl PassThroughRequest {
+    fn new_progress(&self) -> Arc<DownloadProgress> {
+        Arc::new(DownloadProgress::new(
+            self.digest,
+            Geometry::of(self.size),
+            self.provenance.clone(),
+        ))
+    }
+}
+
+/// Whether a window is as good as a copy while no mirror holds the content. Small layers gain more by a prefetch.
+fn suits_first_rollout(request: &PassThroughRequest, ingest: Option<&RuntimeIngest>) -> bool {
+    request.size > SMALL_CONTENT && ingest.is_some()
+}
+
+/// Whether any window is as good as a copy, since nodes that fall behind can turn to these holders.
+pub(crate) fn has_enough_holders<'a>(holders: impl Iterator<Item = &'a Host>) -> bool {
+    holders.filter(|holder| holder.role == Role::Mirror).count() >= 2
+}
+
+async fn find(
+    swarm: &SwarmHandle,
+    request: &PassThroughRequest,
+    ingest: Option<&RuntimeIngest>,
+) -> Vec<Host> {
     let task = request.scope.task(&request.digest);
     let wanted = match (&request.scope, request.reason) {
         (DownloadScope::Node, _) => return Vec::new(),
-        (DownloadScope::Private(_), PassThroughReason::NoRoom { .. }) => {
-            return find_private(swarm, &task).await;
+        (_, PassThroughReason::NoCopy) if !suits_first_rollout(request, ingest) => {
+            WantedNodes::KnownHolders
         }
-        (_, PassThroughReason::NoRoom { .. }) => WantedNodes::HoldersAndDownloads,
         (_, PassThroughReason::Peek) => WantedNodes::Holders,
-        (_, PassThroughReason::NoCopy) => WantedNodes::SpareHolders,
+        _ => WantedNodes::HoldersAndDownloads,
     };
     swarm.find_nodes(&task, wanted).await
-}
-
-async fn find_private(swarm: &SwarmHandle, task: &TaskId) -> Vec<Host> {
-    for _ in 1..WindowPlan::PRIVATE_FINDS {
-        let holders = swarm.find(task).await;
-        if !holders.is_empty() {
-            return holders;
-        }
-        sleep(WindowPlan::PRIVATE_FIND_INTERVAL).await;
-    }
-    swarm.find(task).await
 }
 
 fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
@@ -196,8 +250,23 @@ fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
 }
 
 impl PassThrough {
-    pub(crate) fn has_parents(&self) -> bool {
+    /// Whether a node with room can do without a copy.
+    pub(crate) fn spares_copy(&self) -> bool {
+        if !suits_first_rollout(&self.request, self.ingest.as_ref()) {
+            return has_enough_holders(self.parents.iter().map(|parent| &parent.host));
+        }
         !self.parents.is_empty()
+            || self.request.scope.is_public()
+                && self.owners.iter().any(|owner| owner.role == Role::Seed)
+    }
+
+    /// Returns once a source of the first range is known to be alive.
+    pub(crate) fn worth_waiting_for(&self) -> impl Future<Output = ()> + use<> {
+        let progress = self.next_progress.clone();
+        async move {
+            let mut changes = progress.watch();
+            while !progress.view().is_worth_waiting_for() && changes.changed().await.is_ok() {}
+        }
     }
 
     /// The next bytes and their source; `None` after the last range. Not safe to cancel and call again.
@@ -209,12 +278,13 @@ impl PassThrough {
         {
             return reader.next().await.map(Some);
         }
-        let Some(range) = self.ranges.pop_front() else {
+        let Some(range) = self.ranges.front().cloned() else {
             return Ok(None);
         };
         // The earlier window's memory is returned first.
-        let is_first = self.reader.take().is_none();
-        let reader = self.start(range, is_first).await;
+        let is_only = self.reader.take().is_none() && self.ranges.len() == 1;
+        let reader = self.start(range, is_only).await?;
+        self.ranges.pop_front();
         self.reader.insert(reader).next().await.map(Some)
     }
 
@@ -233,11 +303,36 @@ impl PassThrough {
         self.reader.as_ref().map_or(0..0, WindowReader::rest)
     }
 
-    /// The signed hashes of the current range's pieces from other nodes.
+    /// The signed hashes of the current range's pieces.
     pub(crate) fn runs(&self) -> Vec<PieceRun> {
-        self.reader
-            .as_ref()
-            .map_or_else(Vec::new, |reader| reader.window.runs())
+        let PassThroughRequest { digest, size, .. } = &self.request;
+        let runs = self.reader.as_ref().map(|reader| {
+            reader
+                .window
+                .runs_of(&PieceSet::full(Geometry::of(*size).pieces()))
+        });
+        self.downloads
+            .parts()
+            .signer
+            .join(digest, *size, runs.unwrap_or_default())
+    }
+
+    /// What keeps other nodes from getting the pieces of the current range.
+    pub(crate) fn obstacle(&self) -> Option<SharingObstacle> {
+        if self.is_part() {
+            return Some(SharingObstacle::FetchesInParts);
+        }
+        let window = &self.reader.as_ref()?.window;
+        (window.role == WindowRole::Member && !window.is_backed())
+            .then_some(SharingObstacle::NoIngest)
+    }
+
+    /// Whether the client requests open ranges, and reads only the start of each.
+    fn is_part(&self) -> bool {
+        self.downloads
+            .parts()
+            .parted
+            .is_under_way(&self.request.digest)
     }
 
     /// What to call if the current range is the whole content, and has another digest.
@@ -246,57 +341,127 @@ impl PassThrough {
         let context = self.reader.as_ref().map(|reader| reader.context.clone());
         move || {
             if let Some(context) = context {
+                let _ = context.stops.try_send(DownloadFailure::Mismatch);
                 driver::back_off_from_mirrors(&context);
                 downloads.record_mismatch(context.shared.digest);
             }
         }
     }
 
-    async fn start(&self, range: Range<u64>, is_first: bool) -> WindowReader {
+    /// Whether a window for the client's only range can join the swarm. A long rest is that of a resumed pull.
+    fn can_join(&self, range: &Range<u64>) -> bool {
+        let PassThroughRequest {
+            reason,
+            scope,
+            size,
+            digest,
+            ..
+        } = &self.request;
+        matches!(
+            reason,
+            PassThroughReason::NoCopy | PassThroughReason::NoRoom
+        ) && !matches!(scope, DownloadScope::Node)
+            && range.end == *size
+            && (range.start == 0 || range.end - range.start > SMALL_CONTENT)
+            && !self.is_part()
+            && !self.downloads.inner.mismatched.lock().contains(digest)
+    }
+
+    async fn start(
+        &mut self,
+        range: Range<u64>,
+        is_only: bool,
+    ) -> Result<WindowReader, DownloadFailure> {
         let PassThroughRequest {
             reason,
             scope,
             origin,
             digest,
             size,
-            provenance,
+            ..
         } = &self.request;
-        let downloads = &self.downloads;
-        let geometry = Geometry::of(*size);
-        let mut window = downloads.inner.windows.open(geometry, range.clone()).await;
+        let (downloads, geometry) = (&self.downloads, Geometry::of(*size));
+        let pieces = geometry.piece_at(range.start)..geometry.piece_at(range.end - 1) + 1;
+        let (can_store, needs_store) = (
+            *reason == PassThroughReason::NoCopy,
+            DownloadFailure::Source(SourceFailure::NeedsStore),
+        );
+        let mut memory = WindowReservation::new(downloads.buffers());
+        let length = loop {
+            match memory.claim(WindowClaim::first(geometry, &pieces)) {
+                0 if can_store => return Err(needs_store),
+                0 => sleep(MEMORY_CHECK_INTERVAL).await,
+                length => break length,
+            }
+        };
+        let (ingest, membership) = if is_only && self.can_join(&range) {
+            (
+                self.ingest.clone(),
+                downloads
+                    .inner
+                    .members
+                    .join_for_window(scope.task(digest))
+                    .await,
+            )
+        } else {
+            (None, None)
+        };
+        let role = match membership {
+            Some(_) => WindowRole::Member,
+            None if can_store => return Err(needs_store),
+            None => WindowRole::Guest,
+        };
+
+        let progress = std::mem::replace(&mut self.next_progress, self.request.new_progress());
+        progress.view().awaited.insert(pieces.start);
+        let mut window = PieceWindow::new(progress.clone(), role, range.clone(), ingest);
         window.needs_ranges = *reason == PassThroughReason::Peek;
-        let window = Arc::new(window);
+        let (window, memory) = (Arc::new(window), Arc::new(Mutex::new(memory)));
         let meter = downloads.measure(*digest, Some(origin));
-        let progress = Arc::new(DownloadProgress::new(*digest, geometry, provenance.clone()));
-        progress.view().awaited.insert(window.pieces.start);
         let (mut context, inbox) =
             downloads.context(scope, progress, PiecePlace::Window(window.clone()), meter);
         *context.signers.get_mut() = self.signers.clone();
-        let mut origins = vec![origin.clone()];
         match (reason, origin.repository()) {
-            (PassThroughReason::NoCopy, _) => origins.clear(),
             // The relay would download all of it.
             (PassThroughReason::Peek, _) => context.relayed = None,
-            (PassThroughReason::NoRoom { .. }, Some(repository)) => {
+            (PassThroughReason::NoCopy, _) | (_, None) => {}
+            (_, Some(repository)) => {
                 context.peers = context.peers.naming_to_seeds(repository, digest)
             }
-            (PassThroughReason::NoRoom { .. }, None) => {}
         }
-        let plan = WindowPlan {
-            pieces: window.pieces.clone(),
-            length: window.length,
-            parents: self.parents.clone(),
-            owners: self.owners.clone(),
-            needs_parent: is_first && *reason == PassThroughReason::NoRoom { needs_parent: true },
-        };
+
+        let context = Arc::new(context);
         let reader = WindowReader {
-            context: Arc::new(context),
+            context: context.clone(),
             window: window.clone(),
             position: range.start,
+            cursor: Some(pieces.start),
+            _memory: memory.clone(),
+            _member: membership.as_ref().map(|it| {
+                (
+                    it.offer(&context).drop_guard(),
+                    context.activity.begin_download(),
+                )
+            }),
         };
-        let download = driver::run_in_window(reader.context.clone(), window, plan, origins, inbox);
+        let plan = WindowPlan {
+            role,
+            pieces,
+            length,
+            parents: self.parents.clone(),
+            owners: self.owners.clone(),
+            can_store,
+        };
+        let download = driver::run_in_window(
+            context,
+            WindowDriver::new(window, memory),
+            plan,
+            origin.clone(),
+            membership,
+            inbox,
+        );
         downloads.parts().shutdown.spawn(download);
-        reader
+        Ok(reader)
     }
 }
 

@@ -4,16 +4,19 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darner_mirror_store::StoreError;
+use darner_mirror_store::{Senders, StoreError};
+use darner_proto::piece_map::PieceRun;
+use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 
-use super::shared::SharedDownload;
+use super::shared::{DownloadProgress, SharedDownload};
 use super::window::PieceWindow;
 
-#[derive(Debug)]
-pub(super) enum PiecePlace {
+#[derive(Debug, Clone)]
+pub(crate) enum PiecePlace {
     /// In the store, for any number of clients and children.
     File(Arc<SharedDownload>),
-    /// In memory, for one client.
+    /// In memory, for one client and for children.
     Window(Arc<PieceWindow>),
 }
 
@@ -33,6 +36,10 @@ impl PiecePlace {
                 bytes.start.max(window.wanted.start)..bytes.end.min(window.wanted.end)
             }
         }
+    }
+
+    pub(super) fn is_window(&self) -> bool {
+        matches!(self, Self::Window(_))
     }
 
     pub(super) fn needs_ranges(&self) -> bool {
@@ -67,5 +74,40 @@ impl PiecePlace {
             tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
         }
         marked.is_ok()
+    }
+}
+
+// For children.
+impl PiecePlace {
+    pub(crate) fn progress(&self) -> &DownloadProgress {
+        match self {
+            Self::File(file) => file,
+            Self::Window(window) => &window.progress,
+        }
+    }
+
+    pub(crate) fn offered(&self) -> (PieceSet, DownloadPosition) {
+        match self {
+            Self::File(file) => {
+                let held = file.partial.held();
+                let position = DownloadPosition::of_file(&held);
+                (held, position)
+            }
+            Self::Window(window) => window.offered(),
+        }
+    }
+
+    pub(crate) fn runs_of(&self, pieces: &PieceSet) -> Vec<PieceRun> {
+        match self {
+            Self::File(file) => file.partial.runs_of(pieces),
+            Self::Window(window) => window.runs_of(pieces),
+        }
+    }
+
+    pub(crate) fn senders(&self) -> Option<Senders> {
+        match self {
+            Self::File(file) => file.senders(),
+            Self::Window(window) => window.progress.provenance.senders(),
+        }
     }
 }

@@ -39,7 +39,7 @@ struct BusyPeriod {
 }
 
 impl ClientActivity {
-    /// Counts a download into a store until the result is dropped.
+    /// Counts a download until the result is dropped.
     pub(super) fn begin_download(&self) -> TaskTrackerToken {
         self.running.token()
     }

@@ -1,112 +1,132 @@
-//! The bytes of a download that wait in memory for one client, and the bound on that memory.
+//! The pieces of a download that stay in memory, for one client and for children. The download's state machine decides which.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use darner_mirror_exchange::download::WindowLength;
-use darner_proto::geometry::{Geometry, MIN_PIECE_LENGTH};
-use darner_proto::piece_map::PieceRun;
+use darner_mirror_exchange::download::{WindowExtent, WindowRole};
+use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
 
+use super::buffers::Buffers;
+use super::ingest::RuntimeIngest;
+use super::shared::{DownloadProgress, SharedDownloadPhase};
 use super::{DownloadFailure, ServedFrom};
 
-/// The memory of all windows of a store. Further windows are queued.
-const MAX_MEMORY: u64 = 192 << 20;
-/// While this much is in use, new windows are as short as possible.
-const SHORT_ABOVE: u64 = 64 << 20;
-const UNIT: u64 = MIN_PIECE_LENGTH;
-
-/// It is separate from the limit on [buffers](super::buffers), which slow clients would withhold from other downloads.
-#[derive(Debug)]
-pub(super) struct WindowMemory(Arc<Semaphore>);
-
-impl Default for WindowMemory {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)))
-    }
-}
-
-impl WindowMemory {
-    /// Waits for memory. `wanted` is not empty.
-    pub(super) async fn open(&self, geometry: Geometry, wanted: Range<u64>) -> PieceWindow {
-        let in_use = MAX_MEMORY - self.0.available_permits() as u64 * UNIT;
-        let length = if in_use < SHORT_ABOVE {
-            WindowLength::of(geometry)
-        } else {
-            WindowLength::SHORTEST
-        };
-        let pieces = geometry.piece_at(wanted.start)..geometry.piece_at(wanted.end - 1) + 1;
-        let bytes =
-            u64::from(length.pieces().min(pieces.end - pieces.start)) * geometry.piece_length();
-        let memory = self
-            .0
-            .clone()
-            .acquire_many_owned((bytes.min(MAX_MEMORY) / UNIT) as u32)
-            .await;
-        let mut missing = PieceSet::empty(geometry.pieces());
-        missing.insert_range(pieces.clone());
-        PieceWindow {
-            geometry,
-            wanted,
-            length,
-            needs_ranges: false,
-            end: watch::Sender::new(length.end_at(pieces.start)),
-            pieces,
-            content: Mutex::new(WindowContent {
-                missing,
-                chunks: BTreeMap::new(),
-                runs: BTreeMap::new(),
-                failure: None,
-            }),
-            changed: Notify::new(),
-            // The semaphore is never closed.
-            _memory: memory.ok(),
-        }
-    }
-}
+/// A piece that has left the memory may still be in the client's socket. Children wait longer than this for a piece.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
+const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
-pub(super) struct PieceWindow {
-    geometry: Geometry,
-    /// The bytes that the client reads. Upstream is asked for no others, so its first and last piece may be incomplete.
+pub(crate) struct PieceWindow {
+    pub(super) progress: Arc<DownloadProgress>,
+    pub(super) role: WindowRole,
+    /// The bytes that upstream is asked for. A guest's first and last piece may be incomplete.
     pub(super) wanted: Range<u64>,
-    pub(super) pieces: Range<u32>,
-    pub(super) length: WindowLength,
     /// The download fails if upstream ignores ranges.
     pub(super) needs_ranges: bool,
     /// The first piece that has no room yet.
     end: watch::Sender<u32>,
     content: Mutex<WindowContent>,
     changed: Notify,
-    _memory: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
 struct WindowContent {
     missing: PieceSet,
-    /// By offset. A piece overlaps the parts of it that came early.
+    /// Pieces, and the early parts of missing ones, by offset.
     chunks: BTreeMap<u64, (Bytes, ServedFrom)>,
-    /// The signed hashes that pieces were checked with, by their first piece and their length.
-    runs: BTreeMap<(u32, usize), Arc<PieceRun>>,
+    /// The signed hash of each piece that has arrived.
+    runs: BTreeMap<u32, Arc<PieceRun>>,
+    position: DownloadPosition,
+    /// How many pieces may be in memory, and the piece after the last one that has begun to arrive.
+    length: u32,
+    begun: u32,
+    /// `None` once a piece could not be read there.
+    ingest: Option<RuntimeIngest>,
     failure: Option<DownloadFailure>,
 }
 
 // For the download.
 impl PieceWindow {
+    /// A window for a client that reads `bytes`, which is not empty.
+    pub(super) fn new(
+        progress: Arc<DownloadProgress>,
+        role: WindowRole,
+        bytes: Range<u64>,
+        ingest: Option<RuntimeIngest>,
+    ) -> Self {
+        let geometry = progress.geometry;
+        let first = geometry.piece_at(bytes.start);
+        let mut missing = PieceSet::empty(geometry.pieces());
+        missing.insert_range(first..geometry.piece_at(bytes.end - 1) + 1);
+        let position = DownloadPosition {
+            is_window: true,
+            first_kept: first,
+            first_missing: first,
+            end: first,
+            has_slow_client: false,
+        };
+        Self {
+            progress,
+            role,
+            wanted: match role {
+                WindowRole::Member => geometry.bytes_of(first).start..bytes.end,
+                WindowRole::Guest => bytes,
+            },
+            needs_ranges: false,
+            end: watch::Sender::new(first),
+            content: Mutex::new(WindowContent {
+                missing,
+                chunks: BTreeMap::new(),
+                runs: BTreeMap::new(),
+                position,
+                length: 0,
+                begun: first,
+                ingest,
+                failure: None,
+            }),
+            changed: Notify::new(),
+        }
+    }
+
     pub(super) fn lacks(&self, index: u32) -> bool {
         self.content.lock().missing.contains(index)
+    }
+
+    pub(super) fn is_backed(&self) -> bool {
+        self.content.lock().ingest.is_some()
     }
 
     pub(super) async fn until_room_for(&self, index: u32) {
         // The sender is in `self`.
         let _ = self.end.subscribe().wait_for(|end| index < *end).await;
+        let mut content = self.content.lock();
+        content.begun = content.begun.max(index + 1);
+        self.free_oldest(&mut content);
     }
 
-    /// Adds a piece from upstream, or one from a parent that has matched `run`.
+    pub(super) fn move_to(&self, extent: &WindowExtent) {
+        let Range { start, end } = extent.in_memory;
+        let mut content = self.content.lock();
+        content.length = end - start;
+        self.free_oldest(&mut content);
+        let before = std::mem::replace(&mut content.position, extent.position);
+        drop(content);
+        self.end
+            .send_if_modified(|old| std::mem::replace(old, end) != end);
+        if before.has_slow_client != extent.position.has_slow_client {
+            self.progress.change(|_| ());
+        }
+    }
+
+    /// Adds a whole piece that has matched `run`, or a guest's piece from upstream.
     pub(super) fn add_piece(
         &self,
         index: u32,
@@ -114,17 +134,19 @@ impl PieceWindow {
         from: ServedFrom,
         run: Option<Arc<PieceRun>>,
     ) {
+        self.progress.view().reads |= from == ServedFrom::Upstream;
         let mut content = self.content.lock();
         if !content.missing.remove(index) {
             return;
         }
-        let offset = match run {
-            Some(run) => {
-                content.runs.insert((run.first, run.hashes.len()), run);
-                self.geometry.bytes_of(index).start
-            }
-            None => self.first_wanted_of(index),
+        let bytes = self.progress.geometry.bytes_of(index);
+        let offset = if run.is_some() {
+            bytes.start
+        } else {
+            self.first_wanted_of(index)
         };
+        content.runs.extend(run.map(|run| (index, run)));
+        content.chunks.extract_if(bytes, |_, _| true).for_each(drop);
         content.chunks.insert(offset, (piece, from));
         self.changed.notify_one();
     }
@@ -141,109 +163,141 @@ impl PieceWindow {
         }
     }
 
-    pub(super) fn fail(&self, failure: DownloadFailure) {
+    /// No further piece will arrive. The client gets `failure` if it needs one.
+    pub(super) fn close(&self, failure: DownloadFailure) {
         self.content.lock().failure = Some(failure);
         self.changed.notify_one();
+        self.progress
+            .change(|view| view.phase = SharedDownloadPhase::Failed(failure));
+    }
+
+    /// A piece stays until its memory is needed, which spares children a read from the runtime's file.
+    fn free_oldest(&self, content: &mut WindowContent) {
+        let first = self
+            .progress
+            .geometry
+            .bytes_of(content.begun.saturating_sub(content.length));
+        content.chunks = content.chunks.split_off(&first.start);
     }
 
     fn first_wanted_of(&self, index: u32) -> u64 {
-        self.geometry.bytes_of(index).start.max(self.wanted.start)
+        self.progress
+            .geometry
+            .bytes_of(index)
+            .start
+            .max(self.wanted.start)
     }
 }
 
 // For the client.
 impl PieceWindow {
-    /// The client has read everything before this piece. Returns whether that moves the window.
-    pub(super) fn move_to(&self, piece: u32) -> bool {
-        let new = self.length.end_at(piece);
-        self.end
-            .send_if_modified(|end| std::mem::replace(end, new) != new)
-    }
-
-    /// Waits for the bytes at `position`, and takes them out.
-    pub(super) async fn take(&self, position: u64) -> Result<(Bytes, ServedFrom), DownloadFailure> {
+    /// Waits for the bytes at `position`.
+    pub(super) async fn read(&self, position: u64) -> Result<(Bytes, ServedFrom), DownloadFailure> {
         loop {
-            if let Some(taken) = self.try_take(position) {
-                return taken;
+            if let Some(read) = self.try_read(position) {
+                return read;
             }
             self.changed.notified().await;
         }
     }
 
-    fn try_take(&self, position: u64) -> Option<Result<(Bytes, ServedFrom), DownloadFailure>> {
-        let mut content = self.content.lock();
-        while let Some(first) = content
-            .chunks
-            .first_entry()
-            .filter(|first| *first.key() <= position)
-        {
-            let (offset, (bytes, from)) = first.remove_entry();
+    fn try_read(&self, position: u64) -> Option<Result<(Bytes, ServedFrom), DownloadFailure>> {
+        let content = self.content.lock();
+        if let Some((offset, (bytes, from))) = content.chunks.range(..=position).next_back() {
             let end = self.wanted.end.min(offset + bytes.len() as u64);
             if position < end {
-                let part = (position - offset) as usize..(end - offset) as usize;
-                return Some(Ok((bytes.slice(part), from)));
+                return Some(Ok((
+                    bytes.slice((position - offset) as usize..(end - offset) as usize),
+                    *from,
+                )));
             }
         }
         content.failure.map(Err)
     }
+}
 
-    pub(super) fn runs(&self) -> Vec<PieceRun> {
+// For children.
+impl PieceWindow {
+    pub(super) fn offered(&self) -> (PieceSet, DownloadPosition) {
         let content = self.content.lock();
-        content
-            .runs
-            .values()
+        let mut pieces = content.missing.complement();
+        let position = DownloadPosition {
+            first_missing: pieces.end_of_run(0),
+            ..content.position
+        };
+        pieces.remove_range(0..position.first_kept);
+        (pieces, position)
+    }
+
+    pub(super) fn runs_of(&self, pieces: &PieceSet) -> Vec<PieceRun> {
+        let content = self.content.lock();
+        let runs = pieces.iter().filter_map(|index| content.runs.get(&index));
+        let different: BTreeMap<_, _> = runs
+            .map(|run| ((run.first, run.hashes.len()), run))
+            .collect();
+        different
+            .into_values()
             .map(|run| PieceRun::clone(run))
             .collect()
+    }
+
+    /// A piece that has arrived; `None` if it has been dropped. If it is in memory now, the window may move on meanwhile.
+    pub(crate) fn piece(
+        self: &Arc<Self>,
+        index: u32,
+        buffers: &Buffers,
+    ) -> impl Future<Output = Option<Bytes>> + Send + use<> {
+        let content = self.content.lock();
+        let in_memory = content
+            .chunks
+            .get(&self.progress.geometry.bytes_of(index).start)
+            .map(|(piece, _)| piece.clone());
+        let (run, window, buffers) = (
+            content.runs.get(&index).cloned(),
+            self.clone(),
+            buffers.clone(),
+        );
+        async move {
+            let run = run?;
+            if in_memory.is_some() {
+                return in_memory;
+            }
+            let ingest = window.content.lock().ingest.clone()?;
+            let read = window.read_back(ingest, index, &buffers).await;
+            let read = read.filter(|piece| {
+                run.hashes.get((index - run.first) as usize) == Some(&piece_map::hash(piece))
+            });
+            if read.is_none() && window.content.lock().ingest.take().is_some() {
+                tracing::info!(digest = %window.progress.digest, index, "the container runtime's file lacks a piece; offering only the pieces in memory");
+            }
+            read
+        }
+    }
+
+    async fn read_back(
+        &self,
+        ingest: RuntimeIngest,
+        index: u32,
+        buffers: &Buffers,
+    ) -> Option<Bytes> {
+        let bytes = self.progress.geometry.bytes_of(index);
+        let length = (bytes.end - bytes.start) as usize;
+        let mut piece = buffers.take(length, self.progress.geometry.size()).await;
+        let deadline = Instant::now() + WRITTEN_WITHIN;
+        while Instant::now() < deadline {
+            let (ingest, rest) = (ingest.clone(), bytes.start + piece.len() as u64..bytes.end);
+            let read = tokio::task::spawn_blocking(move || {
+                ingest.read(rest, piece.as_mut()).map(|()| piece)
+            });
+            piece = read.await.ok()?.ok()?;
+            if piece.len() == length {
+                return Some(piece.freeze());
+            }
+            sleep(WRITTEN_CHECK_INTERVAL).await;
+        }
+        None
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-
-    use super::*;
-
-    fn open(memory: &WindowMemory, wanted: Range<u64>) -> Option<PieceWindow> {
-        memory.open(Geometry::of(64 * UNIT), wanted).now_or_never()
-    }
-
-    #[test]
-    fn windows_get_shorter_and_are_then_queued() {
-        let memory = WindowMemory::default();
-        let mut windows: Vec<_> = std::iter::from_fn(|| open(&memory, 0..64 * UNIT))
-            .take(1000)
-            .collect();
-        let pieces: u32 = windows.iter().map(|window| window.length.pieces()).sum();
-        assert_eq!(
-            (windows.len(), u64::from(pieces) * UNIT),
-            (16 + 256, MAX_MEMORY)
-        );
-        windows.pop();
-        assert!(open(&memory, 0..64 * UNIT).is_some());
-    }
-
-    #[test]
-    fn upstream_is_held_up_until_the_client_reads() {
-        let window = open(&WindowMemory::default(), 0..64 * UNIT).unwrap();
-        let has_room = |index| window.until_room_for(index).now_or_never().is_some();
-        assert!(!window.move_to(3) && has_room(15) && !has_room(16));
-        assert!(window.move_to(4) && has_room(19) && !has_room(20));
-    }
-
-    #[test]
-    fn the_client_gets_each_byte_once_and_a_failure_last() {
-        let window = open(&WindowMemory::default(), UNIT - 4..3 * UNIT).unwrap();
-        let take = |position| Some(window.try_take(position)?.map(|(bytes, _)| bytes));
-        window.add_piece(1, vec![7; UNIT as usize].into(), ServedFrom::Upstream, None);
-        assert_eq!(take(UNIT - 4), None);
-        window.add_part(0, 0, "a".into());
-        window.add_part(0, 1, "b".into());
-        assert_eq!(take(UNIT - 4), Some(Ok("a".into())));
-        window.add_piece(0, "abcd".into(), ServedFrom::Upstream, None);
-        window.add_part(0, 0, "a".into());
-        window.fail(DownloadFailure::Stopping);
-        assert_eq!(take(UNIT - 3), Some(Ok("bcd".into())));
-        assert_eq!(take(UNIT).unwrap().unwrap().len() as u64, UNIT);
-        assert_eq!(take(2 * UNIT), Some(Err(DownloadFailure::Stopping)));
-    }
-}
+mod tests;

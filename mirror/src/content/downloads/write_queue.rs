@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_exchange::download::{DownloadEvent, WindowRole};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::pulls::ByteSource;
 use tokio::sync::mpsc;
@@ -100,13 +100,14 @@ impl WindowWriter {
     async fn write(&self, index: u32, piece: Bytes) -> Result<(), PieceWriteError> {
         let run = match self.from {
             // No child will need its hash.
-            ByteSource::Registry => None,
+            ByteSource::Registry if self.window.role == WindowRole::Guest => None,
             _ => Some((self.signed_hash)(index, &piece)?),
         };
         // Nothing is awaited after this, so a cancelled transfer leaves the download and the window in agreement.
         self.context.send(arrival(index, self.from)).await;
         self.context.gained(&[index], self.from);
         self.window.add_piece(index, piece, self.from.into(), run);
+        self.context.shared.change(|_| ());
         Ok(())
     }
 }

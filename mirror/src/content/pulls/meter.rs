@@ -4,6 +4,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -64,6 +65,7 @@ struct DownloadMeterState {
 pub(crate) struct MeteredDownload {
     meter: Arc<DownloadMeter>,
     recorder: PullRecorder,
+    has_ended: AtomicBool,
 }
 
 impl PullRecorder {
@@ -104,6 +106,7 @@ impl PullRecorder {
         MeteredDownload {
             meter,
             recorder: self.clone(),
+            has_ended: AtomicBool::new(false),
         }
     }
 
@@ -168,6 +171,17 @@ impl PullRecorder {
 }
 
 impl MeteredDownload {
+    /// Has the effect of dropping it, for a window that outlasts its client.
+    pub(crate) fn end(&self) {
+        if self.has_ended.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let Some((bytes, preheated)) = self.recorder.0.meters.lock().release(&self.meter) else {
+            return;
+        };
+        self.recorder.add_download(&self.meter, bytes, preheated);
+    }
+
     pub(crate) fn received(&self, source: ByteSource, bytes: u64) {
         self.state.lock().bytes[source] += bytes;
         self.recorder.0.metrics.received(source, bytes);
@@ -184,10 +198,7 @@ impl Deref for MeteredDownload {
 
 impl Drop for MeteredDownload {
     fn drop(&mut self) {
-        let Some((bytes, preheated)) = self.recorder.0.meters.lock().release(&self.meter) else {
-            return;
-        };
-        self.recorder.add_download(&self.meter, bytes, preheated);
+        self.end();
     }
 }
 

@@ -21,6 +21,10 @@ pub(crate) enum RuntimeFolderError {
     )]
     NoBlobs(PathBuf),
     #[error(
+        "containerd's folder did not exist when the service started, so the mirror cannot share containerd's layers; restart the service once containerd has run, or set [store] runtime_content to none for another runtime"
+    )]
+    NotMounted,
+    #[error(
         "the folder that is mounted at {0} was removed or replaced, so the mirror keeps a second copy of each layer; restart the mirror's pod or service to mount containerd's new folder"
     )]
     Replaced(PathBuf),
@@ -56,6 +60,10 @@ impl RuntimeFolder {
 
     /// What is wrong with the folder or with a sample of its files.
     pub(crate) fn check(&self) -> Result<(), RuntimeFolderError> {
+        // The mount exists only within the service.
+        if self.path == Path::new(UNIT_MOUNT) && self.mounted.is_none() {
+            return Ok(());
+        }
         let Some(digest) = self.list()?.into_keys().next() else {
             return Ok(());
         };
@@ -79,6 +87,7 @@ impl RuntimeFolder {
                 Err(RuntimeFolderError::Unreadable(self.blobs(), error))
             }
             Err(_) if self.may_be_empty() => Ok(HashMap::new()),
+            Err(_) if self.path == Path::new(UNIT_MOUNT) => Err(RuntimeFolderError::NotMounted),
             Err(_) => Err(RuntimeFolderError::NoBlobs(self.path.clone())),
         }
     }
@@ -91,7 +100,7 @@ impl RuntimeFolder {
     }
 
     fn may_be_empty(&self) -> bool {
-        self.path == Path::new(UNIT_MOUNT)
+        self.path == Path::new(UNIT_MOUNT) && self.mounted.is_some()
             || self.path.join("ingest").is_dir()
             || self.path.ends_with(CONTAINERD_NAME) && self.path.is_dir()
     }

@@ -1,5 +1,5 @@
 //! Reads ranges of a content for a client: from the store, from a download in progress, or past the store if that has no
-//! room, the runtime [keeps the content](super::no_copy), or the client only [peeks](super::peek).
+//! room, the runtime [keeps the content](super::unstored), or the client only [peeks](super::peek).
 //!
 //! A client ends with the right bytes or with an error, however many requests it makes:
 //!
@@ -155,9 +155,9 @@ impl ContentService {
             }
             if client == ClientKind::Containerd
                 && is_whole
-                && let Some(passed) = Box::pin(self.open_without_copy(content)).await
+                && let Some(passed) = Box::pin(self.open_without_copy(content, headers_at)).await
             {
-                return Ok(passed);
+                return passed;
             }
             self.open_with_store(content, ranges, client, headers_at)
                 .await

@@ -34,7 +34,7 @@ use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::no_room::into_chunks;
+use super::unstored::into_chunks;
 use super::{
     CallerKind, ContentBody, ContentService, Descriptor, Freshness, OpenError, ResolveError,
 };

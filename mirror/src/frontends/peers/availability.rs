@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
 use axum::http::HeaderMap;
@@ -13,19 +14,20 @@ use darner_mirror_swarm::peers::encode_frame;
 use darner_proto::digest::Digest;
 use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR, FileLocation, Validator};
 use darner_proto::geometry::MAX_SIZE;
-use darner_proto::id::Role;
+use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
 use darner_proto::peer::{Availability, ENDS_IN, Priority, ResolveTarget};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 
 use super::upload_queue::ContentFollower;
-use super::{PeerServerState, PieceRefusal, child, complete_content};
-use crate::content::downloads::OpenedContent;
-use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
+use super::{PeerServerState, PieceRefusal, ProvedTask, child, complete_content};
+use crate::content::downloads::shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
+use crate::content::downloads::{OpenedContent, PiecePlace};
 use crate::content::names::{Asker, LookupAnswer};
 
 /// Signed runs in one frame, and their hashes. Both together stay below the longest frame.
@@ -48,11 +50,14 @@ pub(super) struct Subscriber {
     pub(super) id: UploadChildId,
     /// Whether a client waits there for all of the content.
     pub(super) is_awaited: bool,
+    /// The task that it may read.
+    task: TaskId,
 }
 
 impl Subscriber {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(super) fn of(headers: &HeaderMap, task: TaskId) -> Self {
         Self {
+            task,
             id: child(headers),
             is_awaited: Priority::of(|name| headers.contains_key(name)).is_awaited(),
         }
@@ -63,11 +68,12 @@ pub(super) async fn follow(
     State(serving): State<PeerServerState>,
     Path(digest): Path<String>,
     RawQuery(query): RawQuery,
+    proved: Option<Extension<ProvedTask>>,
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
     let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
-    let child = Subscriber::of(&headers);
+    let child = Subscriber::of(&headers, ProvedTask::or_public(proved, digest));
     let ends_in = serving.store.ttl(&digest).map(|ttl| ttl.left());
     let Some(file) = located(&headers)?.map(Arc::new) else {
         let found = public(&serving, &digest, &query);
@@ -140,32 +146,39 @@ async fn follow_or_start(
     if let Some(content) = serving.store.get(digest) {
         return Ok(Response::new(complete_content::frames(serving, content)));
     }
-    let running = match serving.downloads.running(digest) {
+    let running = match serving.downloads.offered(digest, &child.task) {
         Some(running) => running,
         None if serving.role != Role::Seed => return Err(PieceRefusal::NotHeld),
         None => {
             let (size, supply) = found.await?;
-            begin(serving, digest, size, supply).await?
+            PiecePlace::File(begin(serving, digest, size, supply).await?)
         }
     };
-    let held = running.partial.held();
+    let (held, _) = running.offered();
     let stream = AvailabilityStream {
         watch: serving
             .upload_queue
-            .watch(child.id, holding(serving, &running, &held)),
+            .watch(child.id, holding(serving, running.progress(), &held)),
         serving: serving.clone(),
-        changes: running.watch(),
-        announced: PieceSet::empty(running.geometry.pieces()),
-        shared: running,
-        is_awaited: child.is_awaited,
+        changes: running.progress().watch(),
+        announced: PieceSet::empty(held.pieces()),
+        place: running,
+        child,
+        told_of_slow_client: false,
         ended: false,
     };
     stream.report_child_count(0);
-    let frames = futures_util::stream::unfold(stream, |mut stream| async move {
-        let frame = stream.next().await?;
-        Some((Ok::<_, std::io::Error>(frame), stream))
+    let frames = stream::unfold(Some(stream), |stream| async move {
+        let mut stream = stream?;
+        Some(match stream.next().await {
+            Some(frame) => (stream::iter([Ok(frame)]).left_stream(), Some(stream)),
+            None => (
+                stream.stored_frames()?.into_data_stream().right_stream(),
+                None,
+            ),
+        })
     });
-    Ok(Response::new(Body::from_stream(frames)))
+    Ok(Response::new(Body::from_stream(frames.flatten())))
 }
 
 async fn begin(
@@ -227,7 +240,7 @@ pub(super) fn parse_query(query: &str) -> Result<(u64, Repository), Invalid> {
 
 fn holding<'a>(
     serving: &PeerServerState,
-    shared: &SharedDownload,
+    shared: &DownloadProgress,
     held: &'a PieceSet,
 ) -> Holding<'a> {
     Holding {
@@ -241,17 +254,18 @@ fn holding<'a>(
 /// An availability stream: one child's view of a download.
 struct AvailabilityStream {
     serving: PeerServerState,
-    shared: Arc<SharedDownload>,
+    place: PiecePlace,
     watch: ContentFollower,
     changes: watch::Receiver<u64>,
     announced: PieceSet,
-    is_awaited: bool,
+    child: Subscriber,
+    told_of_slow_client: bool,
     ended: bool,
 }
 
 enum StreamUpdate {
     Frame(Bytes),
-    /// The download has failed.
+    /// The download has no more to say.
     End,
     /// There is nothing to send until a piece arrives, or for this long.
     Nothing {
@@ -270,9 +284,11 @@ impl AvailabilityStream {
     /// disconnect.
     fn report_child_count(&self, leaving: u32) {
         let children = self.watch.children().saturating_sub(leaving);
-        self.serving
-            .downloads
-            .followed(&self.shared.digest, children > 0);
+        self.serving.downloads.followed(
+            &self.place.progress().digest,
+            &self.child.task,
+            children > 0,
+        );
     }
 
     /// Waits for new pieces, for one second at most.
@@ -280,8 +296,8 @@ impl AvailabilityStream {
         if self.ended {
             return None;
         }
-        if self.is_awaited {
-            self.serving.downloads.wanted(&self.shared.digest);
+        if self.child.is_awaited {
+            self.serving.downloads.wanted(&self.place.progress().digest);
         }
         let heartbeat = tokio::time::sleep(timeouts::FRAME_HEARTBEAT);
         tokio::pin!(heartbeat);
@@ -305,21 +321,43 @@ impl AvailabilityStream {
     }
 
     fn update(&mut self) -> StreamUpdate {
-        let phase = self.shared.view().phase.clone();
-        let held = self.shared.partial.held();
-        if matches!(phase, SharedDownloadPhase::Failed(_)) {
+        let phase = self.place.progress().view().phase.clone();
+        let (held, position) = self.place.offered();
+        if matches!(phase, SharedDownloadPhase::Failed(_))
+            || matches!(phase, SharedDownloadPhase::Stored(_)) && self.announced.is_full()
+        {
             return StreamUpdate::End;
         }
-        let holding = holding(&self.serving, &self.shared, &held);
+        let holding = holding(&self.serving, self.place.progress(), &held);
         let (mut new, withheld) = self.watch.announceable(holding);
         new.subtract(&self.announced);
-        if new.is_empty() {
+        let was_slow = std::mem::replace(&mut self.told_of_slow_client, position.has_slow_client);
+        if new.is_empty() && was_slow == position.has_slow_client {
             return StreamUpdate::Nothing { withheld };
         }
         let (available, runs) = self.first_of(&new);
         self.announced.union(&available);
-        self.ended = self.announced.is_full();
+        self.ended = self.announced.is_full() && self.is_announcement_final();
         StreamUpdate::Frame(self.frame(&available, runs))
+    }
+
+    /// A window may yet drop pieces, and a seed will replace untrusted hashes with its own.
+    fn is_announcement_final(&self) -> bool {
+        match &self.place {
+            PiecePlace::Window(_) => false,
+            PiecePlace::File(file) => {
+                self.serving.role != Role::Seed || !file.partial.has_untrusted_hashes()
+            }
+        }
+    }
+
+    /// What follows the frames of a download that has ended without a final one.
+    fn stored_frames(&self) -> Option<Body> {
+        // A child proves its right to stored private content with a new request.
+        let digest = Some(self.place.progress().digest)
+            .filter(|digest| !self.ended && *digest == self.child.task)?;
+        let content = self.serving.store.get(&digest)?;
+        Some(complete_content::frames(&self.serving, content))
     }
 
     /// As many of the `new` pieces as fit into one frame, with their signed hashes.
@@ -328,7 +366,7 @@ impl AvailabilityStream {
         for index in new.iter().take(RUNS_PER_FRAME) {
             available.insert(index);
         }
-        let mut runs = self.shared.partial.runs_of(&available);
+        let mut runs = self.place.runs_of(&available);
         let fitting = runs_in_frame(&runs);
         if fitting < runs.len() {
             runs.truncate(fitting);
@@ -341,14 +379,15 @@ impl AvailabilityStream {
     }
 
     fn frame(&self, available: &PieceSet, runs: Vec<PieceRun>) -> Bytes {
-        let received_bytes = self.shared.view().received_bytes;
+        let received_bytes = self.place.progress().view().received_bytes;
         encode_frame(&Availability {
-            size: self.shared.geometry.size(),
+            size: self.place.progress().geometry.size(),
             available: available.runs(),
             runs,
             complete: self.ended,
+            position: Some(self.place.offered().1),
             received_bytes,
-            reader: self.shared.reader_report(),
+            reader: self.place.progress().reader_report(),
         })
     }
 }

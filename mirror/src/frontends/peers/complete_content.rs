@@ -1,5 +1,6 @@
 //! The availability stream for complete content: all pieces with their signed hashes. If the hashes
-//! were lost, as with a damaged index, children get heartbeats until they are computed again.
+//! were lost, as with a damaged index, children get heartbeats until they are computed again. A seed also
+//! computes and signs the hashes that it has from mirrors, since nodes without room can use only trusted ones.
 
 use std::io;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use darner_proto::peer::{Availability, ReaderReport};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::pulls::WaitCause;
 use darner_proto::timeouts;
+use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
 use super::PeerServerState;
@@ -19,9 +21,13 @@ use super::availability::runs_in_frame;
 
 pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
     let downloads = serving.downloads.clone();
-    if let Some(runs) = downloads.piece_map(&content) {
-        return Body::from(complete_frames(content.size(), &runs));
-    }
+    let meanwhile = match downloads.piece_map(&content) {
+        Some(runs) if downloads.should_sign_again(&runs) => {
+            Some(Ok(map_frames(content.size(), &runs, false)))
+        }
+        Some(runs) => return Body::from(complete_frames(content.size(), &runs)),
+        None => None,
+    };
     let state = Some((
         Box::pin(downloads.rebuild_piece_map(&content)),
         downloads,
@@ -44,7 +50,7 @@ pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body 
             None,
         ))
     });
-    Body::from_stream(frames)
+    Body::from_stream(futures_util::stream::iter(meanwhile).chain(frames))
 }
 
 fn heartbeat_frame(content: &StoredContent) -> Bytes {
@@ -53,6 +59,7 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
         available: Vec::new(),
         runs: Vec::new(),
         complete: false,
+        position: None,
         received_bytes: 0,
         reader: ReaderReport {
             wait: Some((WaitCause::Disk, Duration::ZERO)),
@@ -61,7 +68,11 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
     })
 }
 
-fn complete_frames(size: u64, mut runs: &[PieceRun]) -> Bytes {
+fn complete_frames(size: u64, runs: &[PieceRun]) -> Bytes {
+    map_frames(size, runs, true)
+}
+
+fn map_frames(size: u64, mut runs: &[PieceRun], ends_stream: bool) -> Bytes {
     let pieces = Geometry::of(size).pieces();
     let (mut frames, mut last) = (Vec::new(), false);
     while !last {
@@ -75,7 +86,8 @@ fn complete_frames(size: u64, mut runs: &[PieceRun]) -> Bytes {
                 Vec::new()
             },
             runs: now.to_vec(),
-            complete: last,
+            complete: last && ends_stream,
+            position: None,
             received_bytes: size,
             reader: Default::default(),
         }));

@@ -50,6 +50,7 @@ impl PrivatePieces {
             return PieceRefusal::NotHeld.into_response();
         };
         head.uri = uri;
+        head.extensions.insert(super::ProvedTask(blob.key.task()));
         head.headers.remove(FILE_URL);
         let request = Request::from_parts(head, body);
         let Ok(mut response) = self.routes.clone().oneshot(request).await;

@@ -2,17 +2,45 @@
 
 use std::io;
 
+use bytes::Bytes;
 use darner_mirror_limits::bandwidth::BandwidthLimit;
 use darner_mirror_store::{FileSpan, MAX_SPAN};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 
+/// Bytes in a file or in memory.
+pub(super) trait UploadPart: Send + Sized + 'static {
+    fn length(&self) -> u64;
+    /// Splits off the first `length` bytes, or all if there are fewer.
+    fn take_front(&mut self, length: u64) -> Self;
+}
+
+impl UploadPart for FileSpan {
+    fn length(&self) -> u64 {
+        self.len()
+    }
+
+    fn take_front(&mut self, length: u64) -> Self {
+        self.split_to(length)
+    }
+}
+
+impl UploadPart for Bytes {
+    fn length(&self) -> u64 {
+        self.len() as u64
+    }
+
+    fn take_front(&mut self, length: u64) -> Self {
+        self.split_to(length.min(self.length()) as usize)
+    }
+}
+
 /// The same bytes at the speed that `limit` allows, split so that other uploads get their share.
-pub(super) fn paced(
-    spans: BoxStream<'static, io::Result<FileSpan>>,
+pub(super) fn paced<Part: UploadPart>(
+    spans: BoxStream<'static, io::Result<Part>>,
     limit: BandwidthLimit,
-) -> impl Stream<Item = io::Result<FileSpan>> + Send + 'static {
-    let begin = (spans, None::<FileSpan>, limit);
+) -> impl Stream<Item = io::Result<Part>> + Send + 'static {
+    let begin = (spans, None::<Part>, limit);
     stream::try_unfold(begin, |(mut spans, left, limit)| async move {
         let next = match left {
             Some(left) => Some(left),
@@ -21,9 +49,9 @@ pub(super) fn paced(
         let Some(mut span) = next else {
             return Ok(None);
         };
-        let part = span.split_to(limit.slot_bytes(MAX_SPAN));
-        limit.take(part.len()).await;
-        let left = (!span.is_empty()).then_some(span);
+        let part = span.take_front(limit.slot_bytes(MAX_SPAN));
+        limit.take(part.length()).await;
+        let left = (span.length() > 0).then_some(span);
         Ok(Some((part, (spans, left, limit))))
     })
 }

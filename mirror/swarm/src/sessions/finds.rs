@@ -69,8 +69,7 @@ impl Finds {
         let Some(find) = self.open.get_mut(&request).filter(waits_for_scheduler) else {
             return;
         };
-        // A refusal by the scheduler that runs the swarm is final.
-        if !holders.is_empty() || find.wanted == WantedNodes::SpareHolders {
+        if !holders.is_empty() {
             self.open.remove(&request);
             out.push(SessionOutput::Found(request, holders));
         } else if !find.continues_without(connected, scheduler, request, out) {

@@ -28,6 +28,7 @@ fn join(content: &[u8]) -> Join {
         repositories: Vec::new(),
         held: PieceSet::empty(4),
         lease: None,
+        window: None,
     }
 }
 
@@ -183,6 +184,8 @@ fn a_reconnect_tells_everything_gained_and_the_lease() {
         queued: false,
         wait: None,
         is_complaint: false,
+        window: None,
+        stuck_at: None,
     }));
     let out = sessions.apply(SessionInput::Down(id("s-1")));
     assert!(out.contains(&SessionOutput::Notify(task, alone())));

@@ -1,5 +1,7 @@
 //! Lookups of holders.
 
+use darner_proto::scheduler::WantedNodes;
+
 use super::*;
 
 fn found(cluster: &mut Cluster, name: &str) -> Option<(u64, Vec<String>)> {
@@ -19,7 +21,7 @@ fn find(request: u64) -> NodeMessage {
     NodeMessage::Find {
         request,
         key: task(),
-        wanted: darner_proto::scheduler::WantedNodes::Holders,
+        wanted: WantedNodes::Holders,
     }
 }
 
@@ -103,7 +105,7 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
     let lookup = |request| NodeMessage::Find {
         request,
         key: key(request),
-        wanted: darner_proto::scheduler::WantedNodes::Holders,
+        wanted: WantedNodes::Holders,
     };
     (0..500).for_each(|number| cluster.send("liar", lookup(number)));
     let answered = cluster.received("liar").len();
@@ -130,26 +132,19 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
 }
 
 #[test]
-fn holders_spare_one_transfer_for_two_mirrors_and_none_beside_a_swarm() {
-    let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3", "m-4", "m-5"]);
-    let is_spared = |cluster: &mut Cluster, node| !ask_for_spare(cluster, node, task()).is_empty();
-    cluster.list("s-1", &[task()]);
+fn only_a_node_that_shares_its_window_learns_of_holders_that_spare_it_a_copy() {
+    let mut cluster = Cluster::of(&[], &["m-1", "m-2", "m-3"]);
     cluster.list("m-1", &[task()]);
-    assert!(!is_spared(&mut cluster, "m-3"));
-    cluster.list("m-2", &[task()]);
-    assert!(is_spared(&mut cluster, "m-3") && is_spared(&mut cluster, "m-3"));
-    assert!(!is_spared(&mut cluster, "m-4"));
-    cluster.list("m-3", &[task()]);
-    assert!(is_spared(&mut cluster, "m-4"));
-    cluster.join("m-5", join(4, &[]));
-    assert!(!is_spared(&mut cluster, "m-4"));
-    // It has not announced the layer yet.
-    cluster.send("m-5", gained(&[0..4]));
-    assert!(is_spared(&mut cluster, "m-4"));
+    cluster.join("m-2", join(4, &[]));
+    assert_eq!(
+        ask_for(&mut cluster, "m-3", task(), WantedNodes::KnownHolders),
+        ["m-1"]
+    );
+    assert!(ask_for(&mut cluster, "m-3", task(), WantedNodes::SpareHolders).is_empty());
 }
 
-fn ask_for_spare(cluster: &mut Cluster, node: &str, key: Digest) -> Vec<String> {
-    let (request, wanted) = (1, darner_proto::scheduler::WantedNodes::SpareHolders);
+fn ask_for(cluster: &mut Cluster, node: &str, key: Digest, wanted: WantedNodes) -> Vec<String> {
+    let request = 1;
     cluster.send(
         node,
         NodeMessage::Find {
@@ -169,23 +164,10 @@ fn equal_holders_come_first_for_about_equally_many_layers() {
     for holder in &names[1..] {
         cluster.list(holder, &keys);
     }
-    let first = |key| ask_for_spare(&mut cluster, "m-0", key).remove(0);
+    let first = |key| ask_for(&mut cluster, "m-0", key, WantedNodes::KnownHolders).remove(0);
     let firsts: Vec<_> = keys.into_iter().map(first).collect();
     for holder in &names[1..] {
         let layers = firsts.iter().filter(|first| first == holder).count();
         assert!((15..=35).contains(&layers), "{holder}: {layers}");
     }
-}
-
-#[test]
-fn a_zone_without_holders_gets_one_spared_transfer() {
-    let mut cluster = Cluster::of(&[], &[]);
-    for name in ["a-1", "a-2", "a-3", "a-4", "b-1", "b-2", "c-1"] {
-        let mut node = host(name, Role::Mirror);
-        node.labels.insert("zone".to_owned(), name[..1].to_owned());
-        cluster.connect(node);
-        cluster.list(name, name.starts_with('a').then(task).as_slice());
-    }
-    let is_spared = |node| !ask_for_spare(&mut cluster, node, task()).is_empty();
-    assert_eq!(["b-1", "b-2", "c-1"].map(is_spared), [true, false, true]);
 }

@@ -93,6 +93,8 @@ impl Nodes {
                 queued: false,
                 wait: None,
                 is_complaint: false,
+                window: None,
+                stuck_at: None,
             };
             cluster.send(name, NodeMessage::Progress(progress));
         }

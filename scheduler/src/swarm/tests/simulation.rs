@@ -239,6 +239,7 @@ impl World {
             repositories: vec![repository_named("a")],
             held,
             lease,
+            window: None,
         })
     }
 
@@ -260,6 +261,8 @@ impl World {
             queued: false,
             wait: None,
             is_complaint: false,
+            window: None,
+            stuck_at: None,
         })
     }
 

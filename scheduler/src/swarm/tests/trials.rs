@@ -18,6 +18,8 @@ fn report(bytes: u64, wait: Option<WaitCause>, is_complaint: bool) -> Progress {
         queued: wait.is_some(),
         wait,
         is_complaint,
+        window: None,
+        stuck_at: None,
     }
 }
 

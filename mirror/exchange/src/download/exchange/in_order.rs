@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use darner_proto::id::Host;
 use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
@@ -16,6 +17,7 @@ use super::{DownloadAction, DownloadCore, ParentRequestStage, PeerExchange};
 
 /// Shorter times for a piece say more about the two processes' threads than about the link.
 const MIN_LAGGING_TIME: Duration = Duration::from_millis(5);
+const MIN_TIME_TO_HEDGE: Duration = Duration::from_millis(50);
 /// A parent's next trial comes after this many times the time of its last piece, so trials cost a few percent at most.
 const TRIAL_AFTER: u32 = 50;
 
@@ -37,9 +39,76 @@ impl PeerExchange {
         self.links.values().any(|link| {
             let may_announce = link.stream == ParentStreamState::Open
                 && (link.told.is_answered || link.is_reliable())
-                && !link.untrusted.contains_key(&index);
+                && (link.host.role == Role::Seed || !link.untrusted.contains_key(&index))
+                && !link.has_dropped(index)
+                && !link.has_slow_client();
             may_announce || link.has.contains(index) && self.expected.known().contains(index)
         })
+    }
+
+    /// Whether the node takes pieces strictly in order. Nodes that download together must fetch different ones to exchange any.
+    pub(super) fn is_in_order(&self, core: &DownloadCore) -> bool {
+        core.window.is_some() && !self.has_partners
+    }
+
+    /// On a fast link a window has pieces for a tenth of a second, so a request is late much sooner than otherwise.
+    pub(super) fn late_after_in_window(&self, stage: ParentRequestStage) -> Option<Duration> {
+        let piece_time = self.piece_time.filter(|_| self.has_partners)?;
+        Some(match stage {
+            ParentRequestStage::Queued => (piece_time / 2).max(MIN_LAGGING_TIME),
+            ParentRequestStage::Receiving => (piece_time * 2).max(MIN_TIME_TO_HEDGE),
+        })
+    }
+
+    pub(super) fn update_partners(&mut self, core: &DownloadCore) {
+        let Some(window) = &core.window else {
+            return;
+        };
+        let is_partner = |link: &ParentLink| {
+            link.stream == ParentStreamState::Open
+                && !link.is_holder
+                && link.host.role != Role::Seed
+                && link
+                    .position
+                    .is_none_or(|it| it.first_missing < window.end())
+                && link.keeps_pace_at(core.first_missing())
+        };
+        self.has_partners = !core.is_guest() && self.links.values().any(is_partner);
+    }
+
+    pub(in super::super) fn has_downloading_parent(&self) -> bool {
+        self.links.values().any(|link| {
+            link.stream == ParentStreamState::Open
+                && !link.is_holder
+                && link.host.role != Role::Seed
+        })
+    }
+
+    /// A seed signs what it has verified.
+    pub(in super::super) fn follows_downloading_seed(&self) -> bool {
+        self.links.values().any(|link| {
+            link.stream == ParentStreamState::Open
+                && link.host.role == Role::Seed
+                && (link.told.is_answered || link.is_reliable())
+        })
+    }
+
+    pub(in super::super) fn is_only_untrusted(&self, index: u32) -> bool {
+        !self.expected.known().contains(index)
+            && self
+                .links
+                .values()
+                .any(|link| link.untrusted.contains_key(&index))
+    }
+
+    /// Adds a parent that stays although the scheduler's list lacks it.
+    pub(in super::super) fn add_owner(&mut self, core: &mut DownloadCore, owner: Host) {
+        let id = owner.id.clone();
+        if self.add_parent(core, owner, 0)
+            && let Some(link) = self.links.get_mut(&id)
+        {
+            link.is_owner = true;
+        }
     }
 
     /// Closes the stream of a parent that has no source itself. It is opened again like one that broke.
@@ -64,6 +133,10 @@ impl PeerExchange {
             .any(|link| !self.lags(core.now, link) && can_send(link))
         {
             links.retain(|link| !self.lags(core.now, link));
+        }
+        if self.has_partners {
+            // A second request would wait at the busiest parents for pieces that partners will have sooner.
+            return links.retain(|link| link.in_flight == 0 || !link.is_source && !link.is_holder);
         }
         links.sort_by_key(|link| {
             let used_at = link.pace.map(|pace| pace.measured_at);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use darner_proto::id::{Host, Role};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::position::DownloadPosition;
 use darner_proto::scheduler::FailureKind;
 
 use super::super::{DownloadAction, DownloadCore, SessionInput};
@@ -44,6 +45,11 @@ pub(super) struct ParentLink {
     pub(super) has: PieceSet,
     /// Piece hashes signed by hosts we do not trust.
     pub(super) untrusted: BTreeMap<u32, Arc<PieceRun>>,
+    pub(super) position: Option<DownloadPosition>,
+    /// How long it has lately held up this node's window.
+    pub(super) delay: Duration,
+    /// This node has asked it as an owner, and no scheduler has named it yet.
+    pub(super) is_owner: bool,
     pub(super) received_bytes: u64,
     pub(super) told: ToldDemand,
     pub(super) in_flight: u32,
@@ -52,7 +58,7 @@ pub(super) struct ParentLink {
     /// How often in a row it answered "busy".
     busy: u32,
     /// The smoothed time that requests spend in its queue.
-    queue_time: Duration,
+    pub(super) queue_time: Duration,
     /// A piece from it was late, and no request has completed since.
     pub(super) slow: bool,
     strikes: u32,
@@ -85,6 +91,9 @@ impl ParentLink {
             stream: ParentStreamState::Open,
             has: PieceSet::empty(pieces),
             untrusted: BTreeMap::new(),
+            position: None,
+            delay: Duration::ZERO,
+            is_owner: false,
             received_bytes: 0,
             told: ToldDemand::default(),
             in_flight: 0,
@@ -141,6 +150,7 @@ impl ParentLink {
     /// Opens its availability stream.
     pub(super) fn subscribe(&mut self, core: &mut DownloadCore) {
         self.stream = ParentStreamState::Open;
+        self.position = None;
         self.told = ToldDemand::at_subscription(core);
         core.out
             .push(DownloadAction::Subscribe(Host::clone(&self.host)));
@@ -195,7 +205,10 @@ impl ParentLink {
         for index in pieces {
             self.has.remove(*index);
         }
-        self.strike(core, FailureKind::NotHeld);
+        // A window may have dropped them since its last frame.
+        if !self.is_window() {
+            self.strike(core, FailureKind::NotHeld);
+        }
     }
 
     /// Counts a failure, drops the parent after too many, and reports it to the scheduler. A parent that sent wrong

@@ -135,8 +135,8 @@ impl PeerExchange {
     }
 
     fn left_to_zone(&mut self, core: &DownloadCore) -> PieceSet {
-        // A window passes nothing on, so it has no share.
-        if core.window.is_some() && self.links.values().any(is_near_and_live) {
+        // A guest offers nothing, so it has no share.
+        if core.is_guest() && self.links.values().any(is_near_and_live) {
             return PieceSet::full(core.geometry.pieces());
         }
         self.update_share(core);
@@ -169,8 +169,11 @@ impl PeerExchange {
 
     /// The pieces of a far parent that only a detour may request.
     fn forgone_at(&self, core: &DownloadCore, link: &ParentLink, left: &PieceSet) -> PieceSet {
-        let is_its_child =
-            |it: &ParentLink| is_downloading(it) && !crosses_zones(&it.host, &link.host);
+        let is_its_child = |it: &ParentLink| {
+            is_downloading(it)
+                && !crosses_zones(&it.host, &link.host)
+                && it.keeps_pace_at(core.first_missing())
+        };
         let feeds_its_zone = link.is_holder && self.far_links().any(is_its_child);
         let mut forgone = link.has.clone();
         if !(feeds_its_zone && core.demand.awaits_all()) {
@@ -228,7 +231,9 @@ impl PeerExchange {
         if let Some(allowed) = core.demand.allowed() {
             forgone.intersect(allowed);
         }
-        if forgone.is_empty() || core.is_window_full() {
+        if core.window.is_some() && forgone.range(0..core.end_of_room()).next().is_none()
+            || forgone.is_empty()
+        {
             return;
         }
         if let Some(round) = &mut self.zone.round {
@@ -260,7 +265,7 @@ impl PeerExchange {
     fn allows_detour(&self, core: &DownloadCore, link: &ParentLink) -> bool {
         let is_faster = |time| time * CLEARLY_FASTER < self.zone.interval;
         // Between two detours, a window would give the slow parent a piece and then wait for that.
-        if core.window.is_some() && link.pace.is_some_and(|pace| is_faster(pace.piece_time)) {
+        if self.is_in_order(core) && link.pace.is_some_and(|pace| is_faster(pace.piece_time)) {
             return true;
         }
         link.response_time.is_some_and(is_faster)
@@ -274,7 +279,12 @@ impl PeerExchange {
     /// Only mirrors that download can be relied on for a share. A seed requests nothing while it reads upstream.
     fn update_share(&mut self, core: &DownloadCore) {
         let near = self.links.values().filter(|link| is_near_and_live(link));
-        let mirrors = near.filter(|link| !link.is_source && !link.is_holder && !link.slow);
+        let mirrors = near.filter(|link| {
+            !link.is_source
+                && !link.is_holder
+                && !link.slow
+                && link.keeps_pace_at(core.first_missing())
+        });
         let (mirrors, zone) = (mirrors.map(|link| &link.host.id), &mut self.zone);
         if mirrors.clone().eq(&zone.shared_with) {
             return;

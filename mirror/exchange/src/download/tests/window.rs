@@ -10,11 +10,12 @@ fn plan(pieces: Range<u32>, parents: &[&str]) -> WindowPlan {
         complete: true,
     });
     WindowPlan {
-        length: WindowLength::of(geometry_of(pieces.end)),
+        role: WindowRole::Guest,
+        length: WINDOW,
         pieces,
         parents: parents.collect(),
         owners: Vec::new(),
-        needs_parent: false,
+        can_store: false,
     }
 }
 
@@ -163,7 +164,7 @@ fn two_owners_are_asked_in_turn_after_the_holders() {
         owners: ["me", "x", "y", "z"]
             .map(|name| host(name, Role::Seed))
             .into(),
-        needs_parent: true,
+
         ..plan(0..100, &["a"])
     });
     let mut asked = Vec::new();
@@ -175,8 +176,63 @@ fn two_owners_are_asked_in_turn_after_the_holders() {
         );
     }
     assert_eq!(asked, [Role::Mirror, Role::Seed, Role::Seed]);
-    assert_eq!(
-        actions.last(),
-        Some(&DownloadAction::Fail(SourceFailure::NoParent))
+    assert_eq!(reads(&actions), [(1, 0..100)]);
+}
+
+fn member(can_store: bool) -> DownloadState {
+    let mut download = download(100);
+    download.start_in_window(WindowPlan {
+        role: WindowRole::Member,
+        owners: vec![host("seed", Role::Seed)],
+        can_store,
+        ..plan(0..100, &[])
+    });
+    download.apply(at(0), parents(&[("a", Role::Mirror)]));
+    download
+}
+
+#[test]
+fn untrusted_hashes_send_a_member_to_its_store_or_else_to_a_seed_and_then_upstream() {
+    let [(_, with_room), (mut full, without)] = [true, false].map(|can_store| {
+        let mut download = member(can_store);
+        assert_eq!(download.apply(at(1), offer("a", 0..100, false)), []);
+        let actions = download.apply(at(2000), DownloadEvent::Tick);
+        (download, actions)
+    });
+    assert!(with_room.contains(&DownloadAction::Fail(SourceFailure::NeedsStore)));
+    assert!(without.contains(&DownloadAction::Subscribe(host("seed", Role::Seed))));
+    let mut waiting = full.apply(at(2100), offer("seed", 0..100, false));
+    waiting.extend(full.apply(at(4000), DownloadEvent::Tick));
+    assert!(fetches(&waiting).is_empty() && reads(&waiting).is_empty());
+    full.apply(at(4001), closed("seed", None));
+    assert_eq!(reads(&full.apply(at(4100), DownloadEvent::Tick)).len(), 1);
+}
+
+/// A scheduler of version 0.3.0 counts dropped pieces as held, and grants no lease for them.
+#[test]
+fn a_member_that_is_left_behind_reports_that_and_later_reads_without_a_lease() {
+    let mut download = member(false);
+    let position = darner_proto::position::DownloadPosition {
+        is_window: true,
+        first_kept: 30,
+        first_missing: 40,
+        end: 46,
+        has_slow_client: false,
+    };
+    download.apply(
+        at(1),
+        DownloadEvent::ParentMoved {
+            parent: "a".parse().unwrap(),
+            position,
+        },
     );
+    let report = download.apply(at(100), DownloadEvent::Tick);
+    assert!(
+        matches!(&report[..], [DownloadAction::Report(SessionInput::Gained(progress))] if progress.stuck_at == Some(0))
+    );
+    let reads_at = (1..20).find(|second| {
+        download.apply(at(second * 1000), reader_waits("a", Some(0)));
+        !reads(&download.apply(at(second * 1000), DownloadEvent::Tick)).is_empty()
+    });
+    assert!(matches!(reads_at, Some(5..=7)), "{reads_at:?}");
 }

@@ -83,7 +83,7 @@ impl UpstreamReader {
 
     /// Whether runs of pieces are cut into several requests.
     pub(super) fn cuts_runs(&self, core: &DownloadCore) -> bool {
-        core.geometry.size() > SMALL_BLOB && core.window.is_none() && !self.reads_to_the_end()
+        core.geometry.size() > SMALL_BLOB && !core.is_guest() && !self.reads_to_the_end()
     }
 
     /// Whether the download takes a share of the node's connections.
@@ -117,7 +117,7 @@ impl UpstreamReader {
         let parallel = self.parallel_reads(core);
         let most = (parallel + MAX_OVERLAPPING).min(MAX_PARALLEL_READS);
         if self.ranged != Some(true)
-            || core.window.is_some()
+            || core.is_guest()
             || core.demand.is_low_priority(core.now)
             || self.reads.len() >= most.min(self.ceiling.at(core.now))
         {
@@ -163,7 +163,7 @@ impl UpstreamReader {
         match self.own_read {
             Some(OwnRead::Fallback {
                 request_pieces: Some(pieces),
-            }) if core.window.is_none() && !self.reads_to_the_end() => length.min(pieces),
+            }) if !core.is_guest() && !self.reads_to_the_end() => length.min(pieces),
             _ => length,
         }
     }
@@ -194,7 +194,19 @@ impl UpstreamReader {
         let close = (2 * in_latency).clamp(IN_FLIGHT / sharers, MAX_IN_FLIGHT / sharers);
         let of_the_rest = (u64::from(missing) * piece / parallel).max(in_latency);
 
-        let bytes = grown.min(full).min(close).min(of_the_rest).max(MIN_RANGE);
+        // Bytes beyond a window wait in the socket. But a range that is mostly latency would be slower than one connection.
+        let in_window = match &core.window {
+            Some(window) if parallel > 1 => {
+                (u64::from(window.ahead()) * piece / parallel).max(2 * in_latency)
+            }
+            _ => u64::MAX,
+        };
+        let bytes = grown
+            .min(full)
+            .min(close)
+            .min(in_window)
+            .min(of_the_rest)
+            .max(MIN_RANGE);
         bytes.div_ceil(piece) as u32
     }
 
@@ -215,7 +227,11 @@ impl UpstreamReader {
                 (u64::from(pieces) * core.geometry.piece_length()) as f64 / last.bytes as f64;
             let allowed = 4 * (last.latency + last.body_time.mul_f64(share));
             let requested_at = read.stage.requested_at();
-            requested_at < last.requested_at + usual
+            let was_held_up = core.window.as_ref().is_some_and(|it| {
+                it.last_full_at >= Some(requested_at) || read.position >= it.end()
+            });
+            !was_held_up
+                && requested_at < last.requested_at + usual
                 && core.now >= requested_at + allowed.max(2 * usual).max(MIN_LAG)
         };
         let is_too_long = |read: &RunningRangeRead| {

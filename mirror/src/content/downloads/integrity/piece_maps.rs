@@ -7,6 +7,7 @@ use std::sync::Arc;
 use darner_mirror_store::StoredContent;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
+use darner_proto::id::Role;
 use darner_proto::piece_map::{PieceHash, PieceRun};
 use darner_proto::piece_set::PieceSet;
 use parking_lot::Mutex;
@@ -45,6 +46,17 @@ impl Downloads {
             covered.insert_range(run.indexes());
         }
         covered.is_full().then_some(runs)
+    }
+
+    /// Whether this node is a seed, and a mirror has signed some of `runs`. Children may not trust those.
+    pub(crate) fn should_sign_again(&self, runs: &[PieceRun]) -> bool {
+        let (parts, me) = (self.parts(), self.parts().swarm.me());
+        if me.role != Role::Seed || parts.kind.is_private() {
+            return false;
+        }
+        let seeds = parts.swarm.owners();
+        runs.iter()
+            .any(|run| run.signer != me.id && seeds.iter().all(|seed| seed.id != run.signer))
     }
 
     /// The hash of each piece according to the stored map.

@@ -50,6 +50,8 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         queued: false,
         wait: None,
         is_complaint: false,
+        window: None,
+        stuck_at: None,
     };
     let out = sessions.apply(SessionInput::Gained(progress));
     let sent: BTreeSet<_> = out

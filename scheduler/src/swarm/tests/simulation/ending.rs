@@ -115,6 +115,8 @@ impl World {
             queued: false,
             wait: None,
             is_complaint: false,
+            window: None,
+            stuck_at: None,
         };
         self.apply_unchecked(SchedulerEvent::Message(
             session,
