@@ -144,6 +144,17 @@ fn raise_file_limit() {
 /// More than all that listeners and stores ever hold open.
 const MAX_FILES: u64 = 1 << 18;
 
+/// Each worker thread keeps memory of its own. Eight can encrypt 50 Gbit/s, and other threads write to the disk.
+const MAX_WORKER_THREADS: usize = 8;
+
+/// What tokio would choose, up to the limit.
+fn worker_threads() -> usize {
+    let configured =
+        std::env::var_os("TOKIO_WORKER_THREADS").and_then(|it| it.to_str()?.parse().ok());
+    let threads = configured.or_else(|| std::thread::available_parallelism().ok());
+    threads.map_or(1, usize::from).min(MAX_WORKER_THREADS)
+}
+
 /// Runs the command that the process's arguments name.
 pub fn main() -> ExitCode {
     darner_service::version::set_commit(env!("DARNER_COMMIT"));
@@ -159,6 +170,7 @@ pub fn main() -> ExitCode {
     // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(worker_threads())
         .enable_all()
         .build()
     {
