@@ -13,8 +13,9 @@
 //! A piece is requested only once its hash is known from a trusted signer, or after
 //! [`PeerExchange::accept_untrusted_hashes`].
 //!
-//! A child keeps all its parents busy. It sends each up to two requests, one to be served and one to wait. The node's
-//! downloads share 32 requests, but each may have two. The parent with the shortest waits is asked first, so a slow one
+//! A child keeps all its parents busy. It sends each up to two requests, one to be served and one to wait. One or two
+//! parents on fast links get up to six together. The node's downloads share 32 requests, but each may have two.
+//! The parent with the shortest waits is asked first, so a slow one
 //! gets less work. A request names up to sixteen pieces: first those that a client needs next, then any.
 //!
 //! A request is *late* after four times the usual time of a piece. A transfer that has begun goes on. One piece in
@@ -50,6 +51,11 @@ pub use zones::crosses_zones;
 const REQUEST_WIDTH: u32 = 16;
 /// Requests to one parent at once: one being sent and one waiting keep its uplink busy.
 const PER_PARENT: u32 = 2;
+/// Requests that a download shares among few and fast parents. One request keeps about one core busy at each end. A parent
+/// of any version serves four of one child, and queues two.
+const FAST_REQUESTS: u32 = 6;
+/// A parent gets one of those for each multiple of this rate, in bytes per second, at which it has served a request.
+const FAST_RATE: u64 = 50_000_000;
 /// Concurrent requests of a node, shared evenly among its downloads: about as many as a node has upload slots and queue
 /// entries. With more, parents are always busy and chance decides which child is served.
 const MAX_REQUESTS: u32 = 32;
@@ -662,6 +668,7 @@ impl PeerExchange {
         let Some(request) = self.requests.remove(&number) else {
             return false;
         };
+        let parents = self.links.len() as u32;
         let Some(link) = self.links.get_mut(&request.parent) else {
             return true;
         };
@@ -670,6 +677,11 @@ impl PeerExchange {
             RequestEnd::Done => {
                 let took = core.now.saturating_sub(request.sent_at);
                 link.request_done(took);
+                link.max_in_flight = parent_limit(
+                    u64::from(request.run_length) * core.geometry.piece_length(),
+                    took,
+                    parents,
+                );
                 link.set_pace(core.now, took / request.run_length.max(1));
             }
             RequestEnd::Busy { again } => link.back_off(core.now, again),
@@ -722,6 +734,16 @@ fn request_limit(core: &DownloadCore) -> usize {
     } else {
         (MAX_REQUESTS / core.demand.downloads.max(1)).max(PER_PARENT) as usize
     }
+}
+
+/// The concurrent requests for one of a download's `parents`, whose last request has brought `bytes`.
+fn parent_limit(bytes: u64, took: Duration, parents: u32) -> u32 {
+    let rate = (bytes * 1_000_000)
+        .checked_div(took.as_micros() as u64)
+        .unwrap_or(0);
+    ((rate / FAST_RATE) as u32)
+        .min(FAST_REQUESTS / parents)
+        .max(PER_PARENT)
 }
 
 /// A moving average in which the new sample has a weight of a quarter.

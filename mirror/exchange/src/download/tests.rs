@@ -267,6 +267,22 @@ fn a_piece_is_not_asked_for_before_its_hash_is_trusted() {
 }
 
 #[test]
+fn only_a_fast_parent_among_few_gets_more_than_two_requests() {
+    let named = ["a", "b", "c"].map(|name| (name, Role::Mirror));
+    for (count, took_ms, expected) in [(1, 2, 6), (1, 5, 4), (1, 20, 2), (2, 2, 3), (3, 2, 2)] {
+        let mut download = download(400);
+        download.apply(at(0), parents(&named[..count]));
+        let (request, _, wanted) =
+            fetches(&download.apply(at(0), offer("a", 0..400, true))).remove(0);
+        let (pieces, end) = (wanted[0]..wanted[0] + 4, RequestEnd::Done);
+        download.apply(at(0), DownloadEvent::Chosen { request, pieces });
+        let new =
+            fetches(&download.apply(at(took_ms), DownloadEvent::RequestEnded { request, end }));
+        assert_eq!(1 + new.len(), expected, "{count} parents, {took_ms} ms");
+    }
+}
+
+#[test]
 fn readers_come_first() {
     let mut download = download(100);
     download.apply(

@@ -53,6 +53,7 @@ pub(super) struct ParentLink {
     pub(super) received_bytes: u64,
     pub(super) told: ToldDemand,
     pub(super) in_flight: u32,
+    pub(super) max_in_flight: u32,
     pub(super) busy_until: Duration,
     pub(super) pace: Option<ParentPace>,
     /// How often in a row it answered "busy".
@@ -97,6 +98,7 @@ impl ParentLink {
             received_bytes: 0,
             told: ToldDemand::default(),
             in_flight: 0,
+            max_in_flight: PER_PARENT,
             busy_until: Duration::ZERO,
             pace: None,
             busy: 0,
@@ -130,7 +132,7 @@ impl ParentLink {
     }
 
     pub(super) fn can_be_asked(&self, now: Duration) -> bool {
-        self.in_flight < PER_PARENT && now >= self.busy_until && !self.is_dropped()
+        self.in_flight < self.max_in_flight && now >= self.busy_until && !self.is_dropped()
     }
 
     /// The sort key for choosing a parent, lowest first. With equal requests in flight, the shorter queue time wins, in
@@ -184,6 +186,7 @@ impl ParentLink {
             again => again.unwrap_or_default().max(backoff),
         };
         self.busy += 1;
+        self.max_in_flight = PER_PARENT;
         self.busy_until = now + pause.min(MAX_BUSY_BACKOFF);
     }
 
