@@ -219,6 +219,7 @@ impl MirrorServer {
             shutdown: shutdown.clone(),
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
+        health.add_check("cpu", parts.pulls.watch_cpu());
         health.add_check("upstreams", parts.upstreams.watch_connections());
         if settings.manager.address.is_none() {
             health.add_check("registry_reads", parts.upstreams.watch_reads());

@@ -32,13 +32,7 @@ pub enum Digest {
 
 /// Computes a digest over bytes that come in order.
 ///
-/// All content passes through here, so it uses the fastest implementation we have: on processors
-/// without sha256 instructions, as in many servers, aws-lc takes two thirds of the time of the
-/// `sha2` crate.
-///
-/// Hashing two blobs in one interleaved loop would take 0.37 CPU seconds for a GiB instead of 0.53.
-/// That needs our own sha256 in `unsafe` code, and saves a tenth on nodes that always receive two
-/// blobs at once.
+/// On CPUs without SHA extensions, aws-lc takes two thirds of the time of the `sha2` crate.
 #[derive(Clone)]
 pub struct Hasher {
     context: Context,

@@ -14,6 +14,7 @@ pub mod figures;
 pub mod file;
 pub mod geometry;
 pub mod gossip;
+pub mod hash_states;
 pub mod holdings;
 pub mod hub;
 pub mod id;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::digest::Digest;
 use crate::geometry::{Geometry, MAX_SIZE};
+use crate::hash_states::StateRun;
 use crate::invalid::Invalid;
 use crate::name::{Reference, Repository};
 use crate::piece_map::PieceRun;
@@ -114,6 +115,8 @@ pub struct Availability {
     pub available: Vec<Range<u32>>,
     /// Signed hashes; a run may cover more pieces than are available.
     pub runs: Vec<PieceRun>,
+    /// States for any pieces, available or not.
+    pub states: Vec<StateRun>,
     /// The peer holds the whole content.
     pub complete: bool,
     /// Bytes received so far, including incomplete pieces.
@@ -293,7 +296,9 @@ impl From<Option<WaitCause>> for wire::ReaderWait {
             None => Self::Unspecified,
             Some(WaitCause::Registry) => Self::Registry,
             Some(WaitCause::Limit) => Self::Limit,
-            Some(WaitCause::Peer | WaitCause::Disk | WaitCause::Client) => Self::Other,
+            Some(WaitCause::Peer | WaitCause::Disk | WaitCause::Client | WaitCause::Cpu) => {
+                Self::Other
+            }
         }
     }
 }
@@ -326,6 +331,7 @@ impl From<&Availability> for wire::Availability {
             piece_length: Geometry::of(frame.size).piece_length(),
             available: ranges_to_wire(&frame.available),
             runs: frame.runs.iter().map(Into::into).collect(),
+            states: frame.states.iter().map(Into::into).collect(),
             complete: frame.complete,
             position: frame.position.map(Into::into),
             received_bytes: frame.received_bytes,
@@ -367,7 +373,13 @@ impl TryFrom<wire::Availability> for Availability {
             .runs
             .into_iter()
             .map(|run| PieceRun::from_wire(run, &geometry));
+        // A download can do without states, so invalid ones do not end the stream.
+        let states = frame
+            .states
+            .into_iter()
+            .filter_map(|run| StateRun::from_wire(run, frame.size).ok());
         Ok(Self {
+            states: states.collect(),
             available: PieceSet::from_wire(&frame.available, geometry.pieces())?.runs(),
             size: frame.size,
             runs: runs.collect::<Result<_, _>>()?,

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 use crate::geometry::{Geometry, MAX_PIECES};
+use crate::hash_states::StateRun;
 use crate::id::{HostId, SigningKey, TaskId};
 use crate::invalid::Invalid;
 use crate::wire;
@@ -21,6 +22,14 @@ const CONTEXT: &[u8] = b"darner piece map v1\0";
 
 /// The most hashes that this node signs together. A whole run travels with each announcement of one of its pieces.
 const MAX_RUN_LENGTH: usize = 512;
+
+/// What a node keeps with verified content, so that children can check its pieces.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PieceMap {
+    pub runs: Vec<PieceRun>,
+    /// The digest has confirmed them, so the node may sign those without a signature.
+    pub states: Vec<StateRun>,
+}
 
 /// Signed hashes of consecutive pieces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,12 +95,18 @@ impl PieceSigner {
         SigningKey(key)
     }
 
+    pub(crate) fn signature(&self, message: &[u8]) -> [u8; 64] {
+        let mut signature = [0; 64];
+        signature.copy_from_slice(self.pair.sign(message).as_ref());
+        signature
+    }
+
     /// Signs the hashes of the pieces of `task` from `first` on.
     pub fn sign(&self, task: &TaskId, size: u64, first: u32, hashes: Vec<PieceHash>) -> PieceRun {
         let signed_message = signed_message(task, size, first, &hashes);
         PieceRun {
             first,
-            signature: self.pair.sign(&signed_message).as_ref().to_vec(),
+            signature: self.signature(&signed_message).to_vec(),
             hashes,
             signer: self.host.clone(),
         }
@@ -133,13 +148,22 @@ impl PieceSigner {
 impl TrustedSigners {
     /// Whether the run is signed by a trusted host.
     pub fn verify(&self, task: &TaskId, size: u64, run: &PieceRun) -> bool {
-        let Some(key) = self.0.get(&run.signer) else {
-            return false;
-        };
-        let signed_message = signed_message(task, size, run.first, &run.hashes);
-        UnparsedPublicKey::new(&ED25519, key.0)
-            .verify(&signed_message, &run.signature)
-            .is_ok()
+        self.has_signed(&run.signer, &run.signature, || {
+            signed_message(task, size, run.first, &run.hashes)
+        })
+    }
+
+    pub(crate) fn has_signed(
+        &self,
+        signer: &HostId,
+        signature: &[u8],
+        message: impl FnOnce() -> Vec<u8>,
+    ) -> bool {
+        let key = self
+            .0
+            .get(signer)
+            .map(|key| UnparsedPublicKey::new(&ED25519, key.0));
+        key.is_some_and(|key| key.verify(&message(), signature).is_ok())
     }
 }
 

@@ -122,7 +122,10 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
             age_ms: 3,
         }),
     };
+    let mut chain = darner_proto::hash_states::DigestChain::new(&digest, 3 << 20);
+    chain.update(&vec![0; 3 << 20]);
     let frame = Availability {
+        states: chain.into_states().split_off(1),
         size: 3 << 20,
         available: vec![0..2],
         runs: vec![signer.sign(&digest, 3 << 20, 0, vec![[7; 32]; 3])],

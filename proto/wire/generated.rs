@@ -2410,6 +2410,23 @@ pub struct Availability {
     pub rate_limited: bool,
     #[prost(message, optional, tag = "15")]
     pub position: ::core::option::Option<DownloadPosition>,
+    /// States that the sender has not sent before, for any pieces. Versions up to 0.3.0 ignore them.
+    #[prost(message, repeated, tag = "14")]
+    pub states: ::prost::alloc::vec::Vec<StateRun>,
+}
+/// Internal states of SHA-256 within a blob. `proto/src/hash_states.rs` says at which offsets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateRun {
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// 32 bytes each: the state before the run's first segment, and the one after each segment.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub states: ::prost::bytes::Bytes,
+    /// Both are empty if no node vouches for the states.
+    #[prost(string, tag = "3")]
+    pub signer: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub signature: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveRequest {
@@ -3710,6 +3727,8 @@ pub struct WaitTimes {
     pub disk: u64,
     #[prost(uint64, tag = "5")]
     pub client: u64,
+    #[prost(uint64, tag = "6")]
+    pub cpu: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrafficTotal {

@@ -26,6 +26,8 @@ const QUEUE_CAPACITY: usize = 1024;
 /// A session. Ends when dropped.
 #[derive(Debug)]
 pub struct SimulatedNode {
+    /// Has the key that the scheduler knows.
+    pub signer: PieceSigner,
     sender: mpsc::Sender<NodeMessage>,
     receiver: mpsc::Receiver<SchedulerMessage>,
     _tasks: JoinSet<()>,
@@ -45,9 +47,10 @@ impl SimulatedNode {
         name: &str,
         address: SocketAddr,
     ) -> Result<Self> {
+        let signer = PieceSigner::from_pkcs8(name.parse()?, &PieceSigner::generate()?)?;
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         sender
-            .send(NodeMessage::hello(host(name, address)?))
+            .send(NodeMessage::hello(host(&signer, address)))
             .await?;
         let outgoing = ReceiverStream::new(queue).map(|message| wire::NodeMessage::from(&message));
         let mut incoming = SchedulerClient::new(channel)
@@ -77,6 +80,7 @@ impl SimulatedNode {
             }
         });
         let mut new = Self {
+            signer,
             sender,
             receiver,
             _tasks: tasks,
@@ -108,14 +112,13 @@ impl SimulatedNode {
     }
 }
 
-fn host(name: &str, address: SocketAddr) -> Result<Host> {
-    let signer = PieceSigner::from_pkcs8(name.parse()?, &PieceSigner::generate()?)?;
-    Ok(Host {
+fn host(signer: &PieceSigner, address: SocketAddr) -> Host {
+    Host {
         id: signer.host().clone(),
         address: address.to_string(),
         role: Role::Mirror,
         labels: BTreeMap::new(),
         signing_key: Some(signer.public()),
         upload_slots: 16,
-    })
+    }
 }

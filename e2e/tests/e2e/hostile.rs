@@ -1,6 +1,7 @@
 //! Clients, nodes and registries that misbehave.
 
 mod bad_input;
+mod hash_states;
 mod hostile_clients;
 mod hostile_members;
 mod hostile_peers;

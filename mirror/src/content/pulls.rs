@@ -11,6 +11,7 @@ mod grouping;
 mod meter;
 mod metrics;
 mod request;
+mod starvation;
 mod totals;
 
 use std::collections::{HashMap, VecDeque};
@@ -40,6 +41,7 @@ pub(crate) use meter::{MeteredDownload, PreheatedContent};
 use metrics::PullMetrics;
 use request::OpenRequest;
 pub(crate) use request::{PullClient, PullRequest};
+use starvation::{CpuStarvation, ThreadSampler};
 use totals::NodeTotals;
 
 /// The name in the log filter.
@@ -56,6 +58,7 @@ struct PullRecorderInner {
     state: Mutex<RecordedPulls>,
     meters: Mutex<RecentMeters>,
     listings: Mutex<HashMap<Digest, Arc<ManifestListing>>>,
+    starvation: Arc<Mutex<CpuStarvation>>,
     metrics: PullMetrics,
     hasher: RandomState,
     epoch: Instant,
@@ -111,6 +114,7 @@ impl PullRecorder {
             state: Mutex::default(),
             meters: Mutex::default(),
             listings: Mutex::default(),
+            starvation: Arc::default(),
             metrics: PullMetrics::new(metrics),
             hasher: RandomState::new(),
             epoch: Instant::now(),
@@ -119,15 +123,26 @@ impl PullRecorder {
 
     /// Ends and logs pulls until the process drains.
     pub(crate) async fn run(self, shutdown: ProcessShutdown) {
+        let mut threads = ThreadSampler::default();
+        // The start of the process delays no pull.
+        threads.sample();
         while tokio::time::timeout(TICK, shutdown.draining())
             .await
             .is_err()
         {
+            let times = threads.sample();
+            self.0.starvation.lock().add_sample(self.now(), times);
             self.end_quiet_pulls(self.now());
             self.log_ended();
         }
         self.end_idle_pulls();
         self.log_ended();
+    }
+
+    /// A function that reports a lack of CPU time.
+    pub(crate) fn watch_cpu(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
+        let starvation = self.0.starvation.clone();
+        move || starvation.lock().problem()
     }
 
     /// All records, private ones included, and the totals since the start.

@@ -3,18 +3,18 @@
 //! It has a file of its own, so a download of the same content that finds no source cannot hold it up.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darner_proto::digest::Hasher;
-use darner_proto::piece_map::{self, PieceHash};
 
 use super::imports::OfferedBlob;
 use super::ledger::footprint;
 use super::write_back::WriteBack;
 use super::{ContentStore, StoreError, StoreInner, blocking, disk, layout};
+use crate::piece_maps::HashedPieces;
 
 /// Dropping it discards what has arrived.
 #[derive(Debug)]
@@ -22,8 +22,7 @@ pub struct ArrivingCopy {
     room: ReservedFile,
     file: Arc<File>,
     write_back: Arc<WriteBack>,
-    hasher: Hasher,
-    piece_hashes: Vec<PieceHash>,
+    hashed: HashedPieces,
 }
 
 #[derive(Debug)]
@@ -54,8 +53,7 @@ impl ContentStore {
                 file: Arc::new(file.map_err(|error| room.failed(error))?),
                 room,
                 write_back: Arc::default(),
-                hasher: blob.digest.hasher(),
-                piece_hashes: Vec::new(),
+                hashed: HashedPieces::new(blob.digest, blob.size),
             })
         })
         .await?
@@ -66,8 +64,7 @@ impl ArrivingCopy {
     /// Appends the next piece.
     pub async fn write(mut self, piece: Bytes) -> Result<Self, StoreError> {
         blocking(move || {
-            self.hasher.update(&piece);
-            self.piece_hashes.push(piece_map::hash(&piece));
+            self.hashed.push(&piece);
             (&*self.file)
                 .write_all(&piece)
                 .map_err(|error| self.room.failed(error))?;
@@ -79,11 +76,11 @@ impl ArrivingCopy {
 
     /// Checks the digest, and stores the blob as irreplaceable. Returns the hashes of its pieces. Fails with
     /// [`StoreError::Gone`] if its import was removed meanwhile.
-    pub async fn finish(self) -> Result<Vec<PieceHash>, StoreError> {
+    pub async fn finish(self) -> Result<HashedPieces, StoreError> {
         blocking(move || {
             let mut room = self.room;
             let OfferedBlob { digest, size, .. } = room.blob;
-            if self.hasher.finish() != digest {
+            if !self.hashed.has_digest(digest) {
                 return Err(room.store.counted(StoreError::Mismatch(digest)));
             }
             self.write_back
@@ -94,7 +91,7 @@ impl ArrivingCopy {
             }
             room.store.publish(&digest, &self.file, &room.path, size)?;
             room.is_published = true;
-            Ok(self.piece_hashes)
+            Ok(self.hashed)
         })
         .await?
     }

@@ -6,8 +6,11 @@
 
 use bytes::{Buf as _, BufMut as _};
 use darner_proto::digest::Digest;
-use darner_proto::geometry::MAX_PIECES;
-use darner_proto::piece_map::{PieceHash, PieceRun};
+use darner_proto::geometry::{Geometry, MAX_PIECES};
+use darner_proto::hash_states::StateRun;
+use darner_proto::piece_map::{PieceHash, PieceMap, PieceRun};
+use darner_proto::wire;
+use prost::Message as _;
 
 use super::{LinkRecord, TagRecord};
 
@@ -185,7 +188,33 @@ impl LinkRecord {
     }
 }
 
-/// Encodes a piece map. Signers are listed once, since one node often signed all runs.
+/// The runs of hashes, and then each run of states as its length and its message of the wire protocol. Versions up to
+/// 0.3.0 write and read only the hashes.
+pub(super) fn encode_piece_map(map: &PieceMap) -> Vec<u8> {
+    let mut value = encode_runs(&map.runs);
+    for run in &map.states {
+        value.extend(wire::StateRun::from(run).encode_length_delimited_to_vec());
+    }
+    value
+}
+
+/// The states end at the first run that cannot be parsed.
+pub(super) fn decode_piece_map(value: &[u8], size: u64) -> Option<PieceMap> {
+    let (runs, mut rest) = split_runs(value, Geometry::of(size).pieces())?;
+    let next = || {
+        StateRun::from_wire(
+            wire::StateRun::decode_length_delimited(&mut rest).ok()?,
+            size,
+        )
+        .ok()
+    };
+    Some(PieceMap {
+        runs,
+        states: std::iter::from_fn(next).collect(),
+    })
+}
+
+/// Encodes signed hashes. Signers are listed once, since one node often signed all runs.
 pub(super) fn encode_runs(runs: &[PieceRun]) -> Vec<u8> {
     let mut signers: Vec<&str> = Vec::new();
     for run in runs {
@@ -219,6 +248,10 @@ pub(super) fn encode_runs(runs: &[PieceRun]) -> Vec<u8> {
 
 /// The inverse of [`encode_runs`] for content with this number of pieces.
 pub(super) fn decode_runs(value: &[u8], pieces: u32) -> Option<Vec<PieceRun>> {
+    Some(split_runs(value, pieces)?.0)
+}
+
+fn split_runs(value: &[u8], pieces: u32) -> Option<(Vec<PieceRun>, &[u8])> {
     let mut rest = value.strip_prefix(&[PIECE_MAP_VERSION])?;
     let count = usize::try_from(rest.try_get_u32().ok()?).ok()?;
     let mut signers = Vec::new();
@@ -248,7 +281,7 @@ pub(super) fn decode_runs(value: &[u8], pieces: u32) -> Option<Vec<PieceRun>> {
             signature: take(&mut rest, signature)?.to_vec(),
         });
     }
-    Some(runs)
+    Some((runs, rest))
 }
 
 fn length(length: usize) -> u32 {
@@ -339,6 +372,34 @@ mod tests {
         }
     }
 
+    const THREE_PIECES: u64 = 600_000;
+
+    fn states() -> Vec<StateRun> {
+        let mut chain =
+            darner_proto::hash_states::DigestChain::new(&Digest::sha256(b"x"), THREE_PIECES);
+        chain.update(&vec![0; THREE_PIECES as usize]);
+        chain.into_states()
+    }
+
+    #[test]
+    fn states_only_extend_a_piece_map_of_version_0_3() {
+        let head = b"\x02\0\0\0\x01\x04seed\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\x03";
+        let old = [&head[..], &[7; 96], &[0, 0, 0, 64], &[9; 64]].concat();
+        let mut map = decode_piece_map(&old, THREE_PIECES).unwrap();
+        assert_eq!(
+            (&map.runs[0].hashes[..], map.states.len()),
+            (&[[7; 32]; 3][..], 0)
+        );
+        map.states = states();
+        let new = encode_piece_map(&map);
+        assert!(new.starts_with(&old) && new.len() > old.len());
+        assert_eq!(decode_piece_map(&new, THREE_PIECES), Some(map));
+        assert_eq!(
+            decode_piece_map(&new[..new.len() - 1], THREE_PIECES),
+            decode_piece_map(&old, THREE_PIECES)
+        );
+    }
+
     #[test]
     fn mutated_records_do_not_panic() {
         let digest = Digest::sha256(b"x");
@@ -370,12 +431,16 @@ mod tests {
             }
             .encode(),
             link.encode(),
-            encode_runs(&[run]),
+            encode_piece_map(&PieceMap {
+                runs: vec![run],
+                states: states(),
+            }),
         ];
         let good: Vec<_> = good.iter().map(Vec::as_slice).collect();
         darner_mutate::each("store-records", &good, |bytes| {
             let _ = BlobRecord::decode(bytes);
             let _ = ScrubPass::decode(bytes);
+            let _ = decode_piece_map(bytes, THREE_PIECES);
             let _ = RepositoryRecord::decode(bytes);
             let _ = TagRecord::decode(bytes);
             let _ = LinkRecord::decode(bytes);

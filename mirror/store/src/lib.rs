@@ -39,6 +39,7 @@ mod ledger;
 mod maintenance;
 mod metrics;
 mod partial;
+mod piece_maps;
 mod protection;
 mod publish;
 mod records;
@@ -63,12 +64,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::geometry::Geometry;
 use darner_proto::name::{Repository, Tag};
-use darner_proto::piece_map::PieceRun;
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::broadcast;
+
+use inner::{StoreInner, StoreNeighbour};
 
 pub use catalog::BlobOnDisk;
 pub use catalog::RepositoryRecords;
@@ -77,10 +78,9 @@ pub use disk::is_same_file_system;
 pub use error::StoreError;
 pub use hash_cache::MAX_HOT;
 pub use imports::{ListedBlob, ListedBlobs, OfferedBlob};
-use index::{IndexChange, IndexTable};
-use inner::{StoreInner, StoreNeighbour};
 pub use ledger::footprint;
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
+pub use piece_maps::HashedPieces;
 pub use removal::RecordsToRemove;
 pub use reserve::BESIDE_WORKLOADS;
 pub use retention::ContentTtl;
@@ -290,26 +290,6 @@ impl ContentStore {
     pub async fn begin(&self, digest: &Digest, size: u64) -> Result<PartialContent, StoreError> {
         let (inner, digest) = (self.inner.clone(), *digest);
         blocking(move || begin::begin(&inner, &digest, size)).await?
-    }
-
-    /// The signed piece hashes of stored content.
-    pub fn piece_map(&self, digest: &Digest) -> Option<Vec<PieceRun>> {
-        let pieces = Geometry::of(self.size_of(digest)?).pieces();
-        let value = self
-            .inner
-            .index
-            .get(IndexTable::PieceMaps, &digest.to_wire())?;
-        encoding::decode_runs(&value, pieces)
-    }
-
-    /// Stores signed piece hashes; fails with [`StoreError::Gone`] unless the content is stored.
-    pub fn set_piece_map(&self, digest: &Digest, runs: &[PieceRun]) -> Result<(), StoreError> {
-        if self.size_of(digest).is_none() {
-            return Err(StoreError::Gone(*digest));
-        }
-        let value = encoding::encode_runs(runs);
-        let change = IndexChange::set(IndexTable::PieceMaps, digest.to_wire(), value);
-        self.inner.submit(vec![change])
     }
 
     /// Hashes content that a peer reported as corrupt, and quarantines it if it is. Limited to once

@@ -22,21 +22,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
-use darner_proto::piece_map::PieceRun;
+use darner_proto::hash_states::{CheckedPiece, StateTable};
+use darner_proto::piece_map::{PieceMap, PieceRun};
 use darner_proto::piece_set::PieceSet;
 use futures_util::Stream;
-use hashing::RunningDigest;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-pub use write::WrittenPieces;
 
 use super::content::StoredContent;
 use super::error::StoreError;
 use super::hash_cache::HotPieces;
 use super::index::{IndexChange, IndexTable};
 use super::journal::{JournaledPieces, PieceJournal};
-use super::span::{self, FileSpan};
+use super::span::FileSpan;
 use super::write_back::WriteBack;
-use super::{StoreInner, blocking, disk, encoding, layout};
+use super::{StoreInner, blocking, disk, layout, span};
+use hashing::RunningDigest;
+
+pub use write::WrittenPieces;
 
 /// Clones share the download.
 #[derive(Clone)]
@@ -55,6 +57,7 @@ pub(super) struct PartialShared {
     write_back: Arc<WriteBack>,
     /// `None` for small content.
     journal: Option<Mutex<PieceJournal>>,
+    states: Arc<StateTable>,
     hashing: Mutex<RunningDigest>,
     hot: Mutex<HotPieces>,
 }
@@ -66,8 +69,8 @@ struct PartialState {
     writing: HashSet<u32>,
     /// For pieces that are still arriving: how many bytes readers may have received.
     early: HashMap<u32, u64>,
-    /// The signed hashes of each held piece.
-    runs: HashMap<u32, Arc<PieceRun>>,
+    /// How each held piece was checked.
+    checked: HashMap<u32, CheckedPiece>,
     /// The signed hashes of the pieces that the journal claims, until they are checked.
     unchecked: HashMap<u32, Arc<PieceRun>>,
     /// Whether pieces may have been checked against hashes from untrusted signers.
@@ -117,14 +120,15 @@ impl PartialShared {
                 held: PieceSet::empty(geometry.pieces()),
                 writing: HashSet::new(),
                 early: HashMap::new(),
-                runs: HashMap::new(),
+                checked: HashMap::new(),
                 unchecked,
                 untrusted_hashes: false,
             }),
             settled: Condvar::new(),
             write_back: Arc::default(),
             journal: journal.map(Mutex::new),
-            hashing: Mutex::new(RunningDigest::new(&digest)),
+            states: Arc::new(StateTable::new(digest, size)),
+            hashing: Mutex::new(RunningDigest::new(&digest, size)),
             hot: Mutex::default(),
         }
     }
@@ -191,7 +195,7 @@ impl PartialShared {
         }
         self.hash_to(self.geometry.pieces())?;
         let found = self.hashing.lock().found();
-        if !self.digest.admits(&found) {
+        if !found.is_some_and(|found| self.digest.admits(&found)) {
             self.discard();
             return Err(StoreError::Mismatch(self.digest));
         }
@@ -241,7 +245,9 @@ impl PartialShared {
         if self.digest.is_of_content() {
             return;
         }
-        let found = self.hashing.lock().found();
+        let Some(found) = self.hashing.lock().found() else {
+            return;
+        };
         let change = IndexChange::set(IndexTable::Contents, self.digest.to_wire(), found.to_wire());
         if let Err(error) = self.store.submit(vec![change]) {
             tracing::debug!(key = %self.digest, %error, "cannot store the digest of a file in the index");
@@ -300,6 +306,10 @@ impl PartialContent {
         self.shared.geometry
     }
 
+    pub fn states(&self) -> &Arc<StateTable> {
+        &self.shared.states
+    }
+
     pub fn held(&self) -> PieceSet {
         self.shared.state().held.clone()
     }
@@ -331,7 +341,7 @@ impl PartialContent {
         let state = self.shared.state();
         let mut runs: Vec<PieceRun> = Vec::new();
         for index in set.iter() {
-            if let Some(run) = state.runs.get(&index)
+            if let Some(CheckedPiece { run, .. }) = state.checked.get(&index)
                 && runs
                     .last()
                     .is_none_or(|last| !last.indexes().contains(&index))
@@ -383,13 +393,15 @@ impl PartialContent {
         blocking(move || shared.verify()).await?
     }
 
-    /// Stores the piece map in the index together with the content. Without the map, this node
+    /// Stores the piece map of verified content in the index. Without the map, this node
     /// would have to hash the content again before it could send it to other nodes.
     pub fn store_piece_map(&self, runs: &[PieceRun]) {
         let PartialShared { store, digest, .. } = &*self.shared;
-        let runs = encoding::encode_runs(runs);
-        let change = IndexChange::set(IndexTable::PieceMaps, digest.to_wire(), runs);
-        if let Err(error) = store.submit(vec![change]) {
+        let map = PieceMap {
+            runs: runs.to_vec(),
+            states: self.states().runs(),
+        };
+        if let Err(error) = store.set_piece_map(digest, &map) {
             tracing::debug!(%digest, %error, "cannot store a piece map; it is computed again when needed");
         }
     }

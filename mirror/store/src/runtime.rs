@@ -98,7 +98,7 @@ impl ContentStore {
             }
         };
         drop(ledger);
-        if let Some(Err(error)) = passed.map(|passed| self.set_piece_map(digest, &passed.runs)) {
+        if let Some(Err(error)) = passed.map(|passed| self.set_piece_map(digest, &passed.map)) {
             tracing::debug!(%digest, %error, "cannot store a piece map; it is computed again when needed");
         }
         if let Some(own) = own {

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::piece_map::PieceRun;
+use darner_proto::piece_map::PieceMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -32,7 +32,7 @@ pub struct RuntimeEvidence {
 #[derive(Debug, Clone)]
 pub struct PassedBlob {
     pub registry: RegistryName,
-    pub runs: Vec<PieceRun>,
+    pub map: PieceMap,
 }
 
 /// Why a node without room shares less than it could.

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
+use darner_proto::hash_states::DigestChain;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -162,7 +163,7 @@ impl Scrub {
         let Some((mut file, size)) = self.open(digest)? else {
             return Ok(());
         };
-        let mut hasher = digest.hasher();
+        let mut chain = DigestChain::new(digest, size);
         let mut at = 0;
         while at < size {
             self.wait_for_downloads(pass)?;
@@ -171,7 +172,7 @@ impl Scrub {
             // At most a chunk, which fits.
             let length = usize::try_from((size - at).min(CHUNK)).unwrap_or(usize::MAX);
             match file.read(at, length, buffer) {
-                Ok(bytes) => hasher.update(bytes),
+                Ok(bytes) => chain.update(bytes),
                 Err(error) => {
                     self.found(digest, &file.file, Err(error))?;
                     return Ok(());
@@ -183,8 +184,10 @@ impl Scrub {
         }
         // Without a known digest, only read errors can be found.
         let expected = self.store()?.content_digest(digest);
-        let found = hasher.finish();
-        let intact = expected.is_none_or(|expected| expected == found);
+        let intact = expected.is_none() || expected == chain.digest();
+        if intact {
+            self.store()?.add_states(digest, chain.into_states());
+        }
         self.found(digest, &file.file, Ok(intact))
     }
 

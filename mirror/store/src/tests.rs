@@ -10,14 +10,17 @@ mod retention;
 mod runtime;
 mod scrub;
 mod size;
+mod states;
 
 use std::convert::Infallible;
 
+use darner_proto::geometry::Geometry;
 use darner_proto::geometry::MIN_PIECE_LENGTH as PIECE;
-use darner_proto::piece_map::{self, PieceSigner};
+use darner_proto::piece_map::{self, PieceRun, PieceSigner};
 use tempfile::TempDir;
 
 use super::*;
+use crate::index::{IndexChange, IndexTable};
 
 const MIB: u64 = 1 << 20;
 /// The number of pieces in the smallest content whose download is continued after a restart.
@@ -128,6 +131,15 @@ impl Sample {
         sample
     }
 
+    fn map(&self) -> piece_map::PieceMap {
+        let mut chain = darner_proto::hash_states::DigestChain::new(&self.digest, self.size());
+        chain.update(&self.content);
+        piece_map::PieceMap {
+            runs: self.runs.clone(),
+            states: chain.into_states(),
+        }
+    }
+
     fn size(&self) -> u64 {
         self.geometry.size()
     }
@@ -155,7 +167,7 @@ impl Sample {
         stated: u32,
     ) -> Result<(), StoreError> {
         let run = Arc::new(self.runs[stated as usize].clone());
-        let state = move |_, _: &[u8]| Ok::<_, Infallible>(run.clone());
+        let state = move |_, _: &[u8]| Ok::<_, Infallible>(run.clone().into());
         partial.write(vec![(index, piece)], state).await?;
         Ok(())
     }
@@ -167,7 +179,7 @@ impl Sample {
             .await;
         partial.verify().await.unwrap();
         let content = partial.commit().await.unwrap();
-        store.set_piece_map(&self.digest, &self.runs).unwrap();
+        store.set_piece_map(&self.digest, &self.map()).unwrap();
         content
     }
 }

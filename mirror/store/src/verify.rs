@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use darner_proto::geometry::Geometry;
-use darner_proto::piece_map::{self, PieceHash};
+use darner_proto::piece_map;
+use darner_proto::piece_map::PieceHash;
 
 use super::{StoreError, StoredContent, blocking};
+use crate::piece_maps::HashedPieces;
 
 impl StoredContent {
     /// Reads all of a small content, such as a manifest. Corrupt content is quarantined, and fails with
@@ -35,24 +37,20 @@ impl StoredContent {
 
     /// The hashes of all pieces, if the whole content has its digest. Fails like [`StoredContent::read_verified`]. A
     /// file whose digest is unknown counts as unreadable.
-    pub async fn verified_hashes(&self) -> Result<Vec<PieceHash>, StoreError> {
+    pub async fn verified_hashes(&self) -> Result<HashedPieces, StoreError> {
         let geometry = Geometry::of(self.size());
-        let mut hashes = Vec::with_capacity(geometry.pieces() as usize);
-        let mut whole = self.digest().hasher();
+        let mut hashed = HashedPieces::new(self.digest(), self.size());
         for index in 0..geometry.pieces() {
             let content = self.clone();
-            let hashed = blocking(move || {
-                let piece = content.read_now(geometry.bytes_of(index))?;
-                whole.update(&piece);
-                Ok::<_, StoreError>((piece_map::hash(&piece), whole))
+            let hashing = blocking(move || {
+                hashed.push(&content.read_now(geometry.bytes_of(index))?);
+                Ok::<_, StoreError>(hashed)
             });
-            let hash;
-            (hash, whole) = hashed.await??;
-            hashes.push(hash);
+            hashed = hashing.await??;
         }
         let content = self.clone();
         blocking(move || match content.content_digest() {
-            Some(expected) if expected == whole.finish() => Ok(hashes),
+            Some(expected) if hashed.has_digest(expected) => Ok(hashed),
             Some(_) => Err(content.corrupt()),
             None => Err(content.unreadable(std::io::Error::other("the file's digest is unknown"))),
         })

@@ -451,6 +451,7 @@ mod tests {
 
     fn frame(size: u64, complete: bool) -> Availability {
         Availability {
+            states: Vec::new(),
             size,
             available: vec![0..1],
             runs: Vec::new(),

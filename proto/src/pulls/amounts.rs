@@ -120,6 +120,8 @@ amounts! {
         disk: Disk = "disk",
         /// The client: to take bytes that were ready, or to send its next request.
         client: Client = "client",
+        /// CPU time on this node, which other processes or a CPU limit withheld from the mirror.
+        cpu: Cpu = "cpu" [serde(default)],
     }
 }
 

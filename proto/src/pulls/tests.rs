@@ -7,7 +7,7 @@ use crate::wire;
 fn record() -> Value {
     let digest = |byte: u8| Digest::sha256(&[byte]).to_string();
     let bytes = json!({"store": 1, "same_zone": 2, "other_zone": 3, "seed": 4, "seed_other_zone": 5, "registry": 6, "patch": 22});
-    let waits = json!({"registry": 7, "limit": 8, "peer": 9, "disk": 10, "client": 11});
+    let waits = json!({"registry": 7, "limit": 8, "peer": 9, "disk": 10, "client": 11, "cpu": 23});
     json!({
         "id": "00c0ffee0001", "kind": "pull", "repository": "r.test:5000/team/app", "tag": "v1",
         "digest": digest(1), "index": digest(2), "private": true, "client": "containerd/v2",

@@ -139,6 +139,7 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
             size: layer.size,
             available: vec![0..pieces],
             runs: vec![signer.sign(&layer.digest, layer.size, 0, vec![[7; 32]; pieces as usize])],
+            states: Vec::new(),
             complete: true,
             received_bytes: layer.size,
             reader: Default::default(),

@@ -212,6 +212,7 @@ fn cause_text(cause: WaitCause) -> &'static str {
         WaitCause::Peer => "other nodes",
         WaitCause::Disk => "the disk",
         WaitCause::Client => "the client",
+        WaitCause::Cpu => "CPU time",
     }
 }
 

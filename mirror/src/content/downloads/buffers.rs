@@ -286,8 +286,9 @@ mod tests {
                 );
                 let mut buffer = taken.await.expect("there is room");
                 buffer.extend(&[content; UNIT as usize]);
-                let sign =
-                    |index, piece: &[u8]| Ok::<_, Infallible>(Arc::new(run_of(index, piece)));
+                let sign = |index, piece: &[u8]| {
+                    Ok::<_, Infallible>(Arc::new(run_of(index, piece)).into())
+                };
                 let piece = vec![(index, buffer.freeze())];
                 partial.write(piece, sign).await.unwrap();
             }

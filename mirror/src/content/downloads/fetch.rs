@@ -10,9 +10,10 @@ use darner_mirror_exchange::download::{DownloadEvent, RequestEnd};
 use darner_mirror_swarm::PeerError;
 use darner_mirror_swarm::peers::PieceBody;
 use darner_proto::file::ContentOrigin;
+use darner_proto::hash_states::StateRun;
 use darner_proto::id::Host;
 use darner_proto::peer::{Priority, ReaderReport};
-use darner_proto::piece_map::{self, PieceRun};
+use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::position::DownloadPosition;
 use darner_proto::pulls::ByteSource;
@@ -100,6 +101,7 @@ async fn follow(
         {
             context.shared.parent_announced(&frame);
         }
+        learn_states(context, frame.states);
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();
         loop {
@@ -129,6 +131,16 @@ fn client<'a>(context: &'a DownloadContext, parent: &'a Host) -> ParentClient<'a
         parent,
         task: &context.task,
         geometry: context.shared.geometry,
+    }
+}
+
+fn learn_states(context: &DownloadContext, states: Vec<StateRun>) {
+    let (digest, size) = (&context.shared.digest, context.shared.geometry.size());
+    for run in states {
+        context.place.states().learn(run, |run| {
+            context.scope.trusts_parents()
+                || run.is_signed_by(&context.signers.read(), digest, size)
+        });
     }
 }
 
@@ -214,16 +226,16 @@ async fn receive_pieces(
     {
         return Err(PieceFetchError::WrongLength);
     }
+    let context = incoming.context.clone();
     let mut write_queue = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
         let run = expected_runs
             .get(&index)
             .ok_or(PieceWriteError::WrongBytes)?;
-        let hash = run.hashes.get((index - run.first) as usize);
-        if hash == Some(&piece_map::hash(piece)) {
-            Ok(run.clone())
-        } else {
-            Err(PieceWriteError::WrongBytes)
-        }
+        // This node may sign such hashes again when the digest has matched, so it must have computed them.
+        let needs_hash =
+            context.place.has_untrusted_hashes() || run.signer == *context.signer.host();
+        let checked = context.place.states().check(index, piece, run, needs_hash);
+        checked.ok_or(PieceWriteError::WrongBytes)
     });
     let received = incoming.take_all(pieces, &mut write_queue).await;
     write_queue.end().await?;

@@ -1,7 +1,7 @@
 //! Passes content through to one client without storing it: finds the nodes that have it, and reads each range from a download into a
 //! [window](super::window).
 //!
-//! Each piece from another node is checked against a trusted hash before any of its bytes is sent. The caller checks whole content
+//! Each piece from another node is checked against a trusted hash or trusted states before any of its bytes is sent. The caller checks whole content
 //! against its digest.
 //!
 //! No seed can sign an imported blob that only mirrors hold. So a node without room trusts the holders' hashes for it,
@@ -24,8 +24,9 @@ use darner_mirror_swarm::{ClusterCondition, SwarmHandle};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
+use darner_proto::hash_states::DigestChain;
 use darner_proto::id::{Host, Role};
-use darner_proto::piece_map::{PieceRun, TrustedSigners};
+use darner_proto::piece_map::{PieceMap, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Parent, WantedNodes};
 use darner_proto::{piece_map, timeouts};
@@ -303,18 +304,22 @@ impl PassThrough {
         self.reader.as_ref().map_or(0..0, WindowReader::rest)
     }
 
-    /// The signed hashes of the current range's pieces.
-    pub(crate) fn runs(&self) -> Vec<PieceRun> {
+    /// Continues `chain` with what [`PassThrough::next`] has just returned of the whole content.
+    pub(crate) fn hash(&self, chain: &mut DigestChain, bytes: &[u8]) {
+        if let Some(reader) = &self.reader {
+            reader.window.hash(chain, bytes);
+        }
+    }
+
+    /// The piece map of the whole content. It is valid once the digest has matched.
+    pub(crate) fn piece_map(&self) -> Option<PieceMap> {
         let PassThroughRequest { digest, size, .. } = &self.request;
-        let runs = self.reader.as_ref().map(|reader| {
-            reader
-                .window
-                .runs_of(&PieceSet::full(Geometry::of(*size).pieces()))
-        });
-        self.downloads
-            .parts()
-            .signer
-            .join(digest, *size, runs.unwrap_or_default())
+        let window = &self.reader.as_ref()?.window;
+        let runs = window.runs_of(&PieceSet::full(Geometry::of(*size).pieces()));
+        Some(PieceMap {
+            runs: self.downloads.signer().join(digest, *size, runs),
+            states: window.states.runs(),
+        })
     }
 
     /// What keeps other nodes from getting the pieces of the current range.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_mirror_store::{Senders, StoreError};
+use darner_proto::hash_states::StateTable;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::position::DownloadPosition;
@@ -40,6 +41,17 @@ impl PiecePlace {
 
     pub(super) fn is_window(&self) -> bool {
         matches!(self, Self::Window(_))
+    }
+
+    pub(crate) fn states(&self) -> &StateTable {
+        match self {
+            Self::File(file) => file.partial.states(),
+            Self::Window(window) => &window.states,
+        }
+    }
+
+    pub(super) fn has_untrusted_hashes(&self) -> bool {
+        matches!(self, Self::File(file) if file.partial.has_untrusted_hashes())
     }
 
     pub(super) fn needs_ranges(&self) -> bool {

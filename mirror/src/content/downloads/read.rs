@@ -18,8 +18,8 @@ use darner_mirror_upstream::{
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
+use darner_proto::hash_states::{CheckedPiece, PieceEvidence};
 use darner_proto::peer::FailureCause;
-use darner_proto::piece_map::PieceRun;
 use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::ReturnReason;
 use darner_proto::{piece_map, timeouts};
@@ -581,12 +581,15 @@ async fn has_data_ready(stream: &mut Peekable<ByteStream>) -> bool {
 /// Hashes a piece and signs the hash with this node's key.
 fn sign(
     context: &DownloadContext,
-) -> impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + use<> {
+) -> impl Fn(u32, &[u8]) -> Result<CheckedPiece, PieceWriteError> + use<> {
     let size = context.shared.geometry.size();
     let (signer, task) = (context.signer.clone(), context.shared.digest);
     move |index, piece| {
         let run = signer.sign(&task, size, index, vec![piece_map::hash(piece)]);
-        Ok(Arc::new(run))
+        Ok(CheckedPiece {
+            run: Arc::new(run),
+            evidence: PieceEvidence::Upstream,
+        })
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::{WindowExtent, WindowRole};
+use darner_proto::hash_states::{CheckedPiece, DigestChain, PieceEvidence, StateTable};
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::position::DownloadPosition;
@@ -27,6 +28,7 @@ const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct PieceWindow {
     pub(super) progress: Arc<DownloadProgress>,
     pub(super) role: WindowRole,
+    pub(super) states: StateTable,
     /// The bytes that upstream is asked for. A guest's first and last piece may be incomplete.
     pub(super) wanted: Range<u64>,
     /// The download fails if upstream ignores ranges.
@@ -42,8 +44,8 @@ struct WindowContent {
     missing: PieceSet,
     /// Pieces, and the early parts of missing ones, by offset.
     chunks: BTreeMap<u64, (Bytes, ServedFrom)>,
-    /// The signed hash of each piece that has arrived.
-    runs: BTreeMap<u32, Arc<PieceRun>>,
+    /// How each piece that has arrived was checked.
+    checked: BTreeMap<u32, CheckedPiece>,
     position: DownloadPosition,
     /// How many pieces may be in memory, and the piece after the last one that has begun to arrive.
     length: u32,
@@ -74,6 +76,7 @@ impl PieceWindow {
             has_slow_client: false,
         };
         Self {
+            states: StateTable::new(progress.digest, geometry.size()),
             progress,
             role,
             wanted: match role {
@@ -85,7 +88,7 @@ impl PieceWindow {
             content: Mutex::new(WindowContent {
                 missing,
                 chunks: BTreeMap::new(),
-                runs: BTreeMap::new(),
+                checked: BTreeMap::new(),
                 position,
                 length: 0,
                 begun: first,
@@ -126,13 +129,13 @@ impl PieceWindow {
         }
     }
 
-    /// Adds a whole piece that has matched `run`, or a guest's piece from upstream.
+    /// Adds a whole piece that was `checked`, or a guest's piece from upstream.
     pub(super) fn add_piece(
         &self,
         index: u32,
         piece: Bytes,
         from: ServedFrom,
-        run: Option<Arc<PieceRun>>,
+        checked: Option<CheckedPiece>,
     ) {
         self.progress.view().reads |= from == ServedFrom::Upstream;
         let mut content = self.content.lock();
@@ -140,12 +143,14 @@ impl PieceWindow {
             return;
         }
         let bytes = self.progress.geometry.bytes_of(index);
-        let offset = if run.is_some() {
+        let offset = if checked.is_some() {
             bytes.start
         } else {
             self.first_wanted_of(index)
         };
-        content.runs.extend(run.map(|run| (index, run)));
+        content
+            .checked
+            .extend(checked.map(|checked| (index, checked)));
         content.chunks.extract_if(bytes, |_, _| true).for_each(drop);
         content.chunks.insert(offset, (piece, from));
         self.changed.notify_one();
@@ -201,6 +206,25 @@ impl PieceWindow {
         }
     }
 
+    /// Continues `chain` with the bytes that [`PieceWindow::read`] has returned for its position.
+    pub(super) fn hash(&self, chain: &mut DigestChain, bytes: &[u8]) {
+        let index = self.progress.geometry.piece_at(chain.position());
+        let is_whole = self.progress.geometry.bytes_of(index)
+            == (chain.position()..chain.position() + bytes.len() as u64);
+        let evidence = self
+            .content
+            .lock()
+            .checked
+            .get(&index)
+            .map(|it| it.evidence.clone());
+        // Early parts come from upstream, so a parent's copy of their piece says nothing about them.
+        let evidence = evidence.filter(|it| is_whole || matches!(it, PieceEvidence::Upstream));
+        if !evidence.is_some_and(|evidence| chain.skip(&evidence)) {
+            self.states.hash_piece(chain, index, bytes);
+        }
+        self.states.record(chain);
+    }
+
     fn try_read(&self, position: u64) -> Option<Result<(Bytes, ServedFrom), DownloadFailure>> {
         let content = self.content.lock();
         if let Some((offset, (bytes, from))) = content.chunks.range(..=position).next_back() {
@@ -231,7 +255,9 @@ impl PieceWindow {
 
     pub(super) fn runs_of(&self, pieces: &PieceSet) -> Vec<PieceRun> {
         let content = self.content.lock();
-        let runs = pieces.iter().filter_map(|index| content.runs.get(&index));
+        let runs = pieces
+            .iter()
+            .filter_map(|index| Some(&content.checked.get(&index)?.run));
         let different: BTreeMap<_, _> = runs
             .map(|run| ((run.first, run.hashes.len()), run))
             .collect();
@@ -253,7 +279,7 @@ impl PieceWindow {
             .get(&self.progress.geometry.bytes_of(index).start)
             .map(|(piece, _)| piece.clone());
         let (run, window, buffers) = (
-            content.runs.get(&index).cloned(),
+            content.checked.get(&index).map(|it| it.run.clone()),
             self.clone(),
             buffers.clone(),
         );

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::{DownloadEvent, WindowRole};
-use darner_proto::piece_map::PieceRun;
+use darner_proto::hash_states::CheckedPiece;
 use darner_proto::pulls::ByteSource;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -31,8 +31,8 @@ pub(super) enum PieceWriteError {
     Store,
 }
 
-/// Returns the signed hash of a piece, or rejects the piece.
-type SignedHash = Arc<dyn Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + Send + Sync>;
+/// Verifies a piece from a parent, or signs one from upstream.
+type PieceCheck = Arc<dyn Fn(u32, &[u8]) -> Result<CheckedPiece, PieceWriteError> + Send + Sync>;
 
 /// Takes the pieces from one source to the download's place.
 pub(super) enum PieceWriteQueue {
@@ -44,24 +44,21 @@ impl PieceWriteQueue {
     pub(super) fn begin(
         context: &Arc<DownloadContext>,
         from: ByteSource,
-        signed_hash: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError>
-        + Send
-        + Sync
-        + 'static,
+        check: impl Fn(u32, &[u8]) -> Result<CheckedPiece, PieceWriteError> + Send + Sync + 'static,
     ) -> Self {
-        let signed_hash: SignedHash = Arc::new(signed_hash);
+        let check: PieceCheck = Arc::new(check);
         match &context.place {
             PiecePlace::File(file) => Self::File(FileWriteQueue::begin(
                 context.clone(),
                 file.clone(),
                 from,
-                signed_hash,
+                check,
             )),
             PiecePlace::Window(window) => Self::Window(WindowWriter {
                 context: context.clone(),
                 window: window.clone(),
                 from,
-                signed_hash,
+                check,
                 result: Ok(()),
             }),
         }
@@ -92,21 +89,22 @@ pub(super) struct WindowWriter {
     context: Arc<DownloadContext>,
     window: Arc<PieceWindow>,
     from: ByteSource,
-    signed_hash: SignedHash,
+    check: PieceCheck,
     result: Result<(), PieceWriteError>,
 }
 
 impl WindowWriter {
     async fn write(&self, index: u32, piece: Bytes) -> Result<(), PieceWriteError> {
-        let run = match self.from {
+        let checked = match self.from {
             // No child will need its hash.
             ByteSource::Registry if self.window.role == WindowRole::Guest => None,
-            _ => Some((self.signed_hash)(index, &piece)?),
+            _ => Some((self.check)(index, &piece)?),
         };
         // Nothing is awaited after this, so a cancelled transfer leaves the download and the window in agreement.
         self.context.send(arrival(index, self.from)).await;
         self.context.gained(&[index], self.from);
-        self.window.add_piece(index, piece, self.from.into(), run);
+        self.window
+            .add_piece(index, piece, self.from.into(), checked);
         self.context.shared.change(|_| ());
         Ok(())
     }
@@ -124,7 +122,7 @@ impl FileWriteQueue {
         context: Arc<DownloadContext>,
         file: Arc<SharedDownload>,
         from: ByteSource,
-        signed_hash: SignedHash,
+        check: PieceCheck,
     ) -> Self {
         let capacity = context.shared.geometry.pieces_in(MAX_QUEUED_BYTES).max(1) as usize;
         let (sender, mut receiver) = mpsc::channel(capacity);
@@ -134,9 +132,9 @@ impl FileWriteQueue {
             while receiver.recv_many(&mut pieces, capacity).await > 0 {
                 let _unannounced = context.unannounced_writes.read().await;
                 file.note_source(pieces.iter().map(|(index, _)| *index), from.into());
-                let signed_hash = signed_hash.clone();
-                let signed_hash = move |index, piece: &[u8]| signed_hash(index, piece);
-                let written = file.partial.write(std::mem::take(&mut pieces), signed_hash);
+                let check = check.clone();
+                let check = move |index, piece: &[u8]| check(index, piece);
+                let written = file.partial.write(std::mem::take(&mut pieces), check);
                 let written = written.await.map_err(|_| PieceWriteError::Store)?;
                 announce(&context, written.held, from).await;
                 if let Some(refused) = written.refused {

@@ -195,9 +195,9 @@ impl ImportHolder {
             }
             copy = copy.write(piece.freeze()).await?;
         }
-        let runs = signer.sign_all(&blob.digest, blob.size, 0, &copy.finish().await?);
-        // Without them, the hashes are computed when a peer needs them.
-        let _ = store.set_piece_map(&blob.digest, &runs);
+        let map = copy.finish().await?.into_map(signer);
+        // Without it, the hashes are computed when a peer needs them.
+        let _ = store.set_piece_map(&blob.digest, &map);
         Ok(self.kept())
     }
 

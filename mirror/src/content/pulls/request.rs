@@ -47,6 +47,8 @@ pub(super) struct OpenRequest {
     waits_for: Option<Bottleneck>,
     since: u64,
     waited_for_content: u64,
+    /// How long the process had been starved of CPU time when the request began.
+    starved_before: u64,
     is_private: bool,
     /// The download that was running when the request began to read, and its waits until then.
     joined: Option<(Arc<DownloadMeter>, WaitTimes)>,
@@ -89,6 +91,7 @@ impl PullRecorder {
             waits_for: Some(Bottleneck::Registry),
             since: now,
             waited_for_content: 0,
+            starved_before: self.0.starvation.lock().total(),
             is_private: false,
             joined: None,
             served: None,
@@ -277,7 +280,21 @@ impl OpenRequest {
                 );
             }
         }
+        let starved = recorder.0.starvation.lock().total() - self.starved_before;
+        summary.waits.times = with_starvation(summary.waits.times, starved);
         summary
+    }
+}
+
+/// To a process that is not running, the disk, other nodes and its client all seem slow. So the time for which it was
+/// `starved` is taken from those waits. A limit would have delayed the request in any case.
+fn with_starvation(waits: WaitTimes, starved: u64) -> WaitTimes {
+    let others = WaitTimes { limit: 0, ..waits };
+    let cpu = starved.saturating_sub(waits.limit).min(others.total());
+    WaitTimes {
+        limit: waits.limit,
+        cpu,
+        ..others.scaled_to(others.total() - cpu)
     }
 }
 
@@ -304,5 +321,28 @@ impl Drop for ServedFile {
         self.recorder.0.metrics.served(served.total());
         let mut state = self.recorder.0.state.lock();
         state.add_to_totals(|totals, hour| totals.add_served(hour, None, served));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn starvation_takes_its_time_from_all_waits_but_limits() {
+        let waits = |disk, peer, cpu| WaitTimes {
+            limit: 10,
+            disk,
+            peer,
+            cpu,
+            ..WaitTimes::default()
+        };
+        for (starved, expected) in [
+            (0, waits(60, 20, 0)),
+            (70, waits(15, 5, 60)),
+            (999, waits(0, 0, 80)),
+        ] {
+            assert_eq!(with_starvation(waits(60, 20, 0), starved), expected);
+        }
     }
 }

@@ -267,7 +267,7 @@ async fn a_folder_that_is_unreadable_or_away_is_reported_and_forgets_nothing() {
 fn passed() -> PassedBlob {
     PassedBlob {
         registry: "r.example".parse().unwrap(),
-        runs: Vec::new(),
+        map: Default::default(),
     }
 }
 

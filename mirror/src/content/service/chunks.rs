@@ -9,7 +9,6 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
-use darner_proto::digest::{Digest, Hasher};
 use futures_util::stream::{Stream, StreamExt as _};
 
 use crate::content::downloads::follower::HELD_BACK;
@@ -54,60 +53,40 @@ fn clip(mut chunk: Bytes, skip: &mut u64, left: &mut u64) -> Bytes {
     chunk.split_off(skipped).slice(..taken)
 }
 
-/// Passes `chunks` on, but the last bytes only if the digest of all matches. Otherwise it calls `mismatched`, with
-/// whether it has passed on any bytes.
+/// Passes `chunks` on, but the last bytes only if `is_right` confirms them after the last chunk. It is told whether any bytes
+/// have been passed on.
 pub(super) fn checked<S>(
     chunks: S,
-    digest: Digest,
-    mismatched: impl FnOnce(bool) + Send,
+    is_right: impl FnOnce(bool) -> bool + Send,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send
 where
     S: Stream<Item = io::Result<Bytes>> + Send + Unpin,
 {
-    let state = Some((chunks, HeldBackTail::new(digest), mismatched));
+    let state = Some((chunks, HeldBackTail::default(), is_right));
     futures_util::stream::unfold(state, |state| async move {
-        let (mut chunks, mut tail, mismatched) = state?;
+        let (mut chunks, mut tail, is_right) = state?;
         loop {
             if let Some(bytes) = tail.next_free() {
-                return Some((Ok(bytes), Some((chunks, tail, mismatched))));
+                return Some((Ok(bytes), Some((chunks, tail, is_right))));
             }
             match chunks.next().await {
                 Some(Ok(chunk)) => tail.push(chunk),
                 Some(Err(error)) => return Some((Err(error), None)),
-                None => {
-                    let has_sent = tail.has_sent;
-                    let rest = tail.finish();
-                    if rest.is_err() {
-                        mismatched(has_sent);
-                    }
-                    return Some((rest, None));
-                }
+                None => return Some((tail.finish(is_right), None)),
             }
         }
     })
 }
 
+#[derive(Default)]
 struct HeldBackTail {
-    digest: Digest,
-    hasher: Hasher,
     held: VecDeque<Bytes>,
     held_bytes: usize,
     has_sent: bool,
 }
 
 impl HeldBackTail {
-    fn new(digest: Digest) -> Self {
-        Self {
-            hasher: digest.hasher(),
-            digest,
-            held: VecDeque::new(),
-            held_bytes: 0,
-            has_sent: false,
-        }
-    }
-
     fn push(&mut self, chunk: Bytes) {
-        self.hasher.update(&chunk);
         self.held_bytes += chunk.len();
         self.held
             .extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
@@ -125,8 +104,8 @@ impl HeldBackTail {
         Some(bytes)
     }
 
-    fn finish(self) -> io::Result<Bytes> {
-        if self.hasher.finish() == self.digest {
+    fn finish(self, is_right: impl FnOnce(bool) -> bool) -> io::Result<Bytes> {
+        if is_right(self.has_sent) {
             Ok(Vec::from(self.held).concat().into())
         } else {
             Err(io::Error::new(
@@ -193,7 +172,7 @@ mod tests {
         #[test]
         fn right_bytes_come_through_whole(length in 0usize..200_000, size in 1usize..100_000) {
             let bytes = vec![7; length];
-            let checked = checked(chunks(&bytes, size), Digest::sha256(&bytes), |_| panic!("they are right"));
+            let checked = checked(chunks(&bytes, size), |_| true);
             prop_assert_eq!(run(drain(checked)), (bytes, None));
         }
     }
@@ -211,8 +190,9 @@ mod tests {
     fn wrong_bytes_never_come_through_whole() {
         let bytes = vec![7; 100_000];
         let mut is_reported = false;
-        let checked = checked(chunks(&bytes, 1000), Digest::sha256(b"other"), |has_sent| {
-            is_reported = has_sent
+        let checked = checked(chunks(&bytes, 1000), |has_sent| {
+            is_reported = has_sent;
+            false
         });
         let (sent, error) = run(drain(checked));
         assert_eq!(sent.len(), 100_000 - HELD_BACK as usize);

@@ -15,8 +15,9 @@ use bytes::Bytes;
 use darner_mirror_exchange::SMALL_CONTENT;
 use darner_mirror_exchange::download::SourceFailure;
 use darner_mirror_store::PassedBlob;
+use darner_proto::hash_states::DigestChain;
 use darner_proto::id::Role;
-use darner_proto::piece_map::PieceRun;
+use darner_proto::piece_map::PieceMap;
 use darner_proto::scheduler::WantedNodes;
 use darner_proto::timeouts;
 use futures_util::future::{BoxFuture, join};
@@ -150,13 +151,15 @@ impl ContentService {
         client: ClientKind,
         reason: PassThroughReason,
     ) -> Arc<UnstoredResponse> {
+        let is_checked = ranges == [0..content.size] && content.digest.is_of_content();
         Arc::new(UnstoredResponse {
             service: self.clone(),
             content: content.clone(),
             ranges,
             client,
             reason,
-            runs: Mutex::default(),
+            chain: is_checked.then(|| Mutex::new(DigestChain::new(&content.digest, content.size))),
+            map: Mutex::default(),
         })
     }
 }
@@ -187,8 +190,10 @@ struct UnstoredResponse {
     ranges: Vec<Range<u64>>,
     client: ClientKind,
     reason: PassThroughReason,
-    /// The signed hashes, once all pieces have passed.
-    runs: Mutex<Option<Vec<PieceRun>>>,
+    /// The digest of the bytes so far; `None` unless the client reads all of a content that has one.
+    chain: Option<Mutex<DigestChain>>,
+    /// Set once all pieces have passed.
+    map: Mutex<Option<PieceMap>>,
 }
 
 impl UnstoredResponse {
@@ -216,11 +221,12 @@ impl UnstoredResponse {
                 .runtime_evidence()
                 .set_obstacle(passing.obstacle());
         }
+        self.hash(|chain| passing.hash(chain, &first));
         let on_mismatch = passing.on_mismatch();
         let mut bytes = stream::iter([Ok(first)])
             .chain(self.clone().rest(passing))
             .boxed();
-        if self.ranges == [0..size] && digest.is_of_content() {
+        if self.chain.is_some() {
             bytes = self.checked(bytes, on_mismatch);
         }
         let first = bytes.try_next().await.map_err(|error| failed(&error))?;
@@ -228,6 +234,12 @@ impl UnstoredResponse {
             ContentBody::Chunks(stream::iter(first.map(Ok)).chain(bytes).boxed()),
             from,
         ))
+    }
+
+    fn hash(&self, update: impl FnOnce(&mut DigestChain)) {
+        if let Some(chain) = &self.chain {
+            update(&mut chain.lock());
+        }
     }
 
     fn through_store(
@@ -250,19 +262,24 @@ impl UnstoredResponse {
         let parts = stream::unfold(Some((self, passing)), |state| async move {
             let (response, mut passing) = state?;
             match passing.next().await {
-                Ok(Some((bytes, _))) => Some((
-                    stream::iter([Ok(bytes)]).left_stream(),
-                    Some((response, passing)),
-                )),
+                Ok(Some((bytes, _))) => {
+                    response.hash(|chain| passing.hash(chain, &bytes));
+                    Some((
+                        stream::iter([Ok(bytes)]).left_stream(),
+                        Some((response, passing)),
+                    ))
+                }
                 Ok(None) => {
-                    *response.runs.lock() = Some(passing.runs());
+                    *response.map.lock() = passing.piece_map();
                     None
                 }
-                Err(NEEDS_STORE) => Some((
-                    chunks_of(response.through_store(vec![passing.rest()], Instant::now()))
-                        .right_stream(),
-                    None,
-                )),
+                Err(NEEDS_STORE) => {
+                    let rest =
+                        chunks_of(response.through_store(vec![passing.rest()], Instant::now()));
+                    let rest =
+                        rest.inspect_ok(move |bytes| response.hash(|chain| chain.update(bytes)));
+                    Some((rest.boxed().right_stream(), None))
+                }
                 Err(ended) => Some((
                     stream::iter([Err(io::Error::other(DownloadError::Ended(ended)))])
                         .left_stream(),
@@ -280,13 +297,21 @@ impl UnstoredResponse {
         on_mismatch: impl FnOnce() + Send + 'static,
     ) -> ByteChunks {
         let (response, mut sent) = (self.clone(), 0);
-        let mismatched = move |has_sent| {
+        let is_right = move |has_sent| {
+            let found = response
+                .chain
+                .as_ref()
+                .and_then(|chain| chain.lock().digest());
+            if found == Some(response.content.digest) {
+                return true;
+            }
             on_mismatch();
             if has_sent && response.client == ClientKind::Trusting {
                 response.service.forbid_resuming(&response.content);
             }
+            false
         };
-        let checked = chunks::checked(bytes, self.content.digest, mismatched);
+        let checked = chunks::checked(bytes, is_right);
         checked
             .inspect_ok(move |bytes| {
                 sent += bytes.len() as u64;
@@ -312,7 +337,7 @@ impl UnstoredResponse {
         }
         let passed = PassedBlob {
             registry: blob.repository()?.registry.clone(),
-            runs: self.runs.lock().take()?,
+            map: self.map.lock().take()?,
         };
         if let Some(senders) = blob.provenance.as_ref().and_then(|it| it.senders()) {
             store.add_senders(&blob.digest, &senders);

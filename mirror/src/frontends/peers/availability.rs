@@ -33,6 +33,8 @@ use crate::content::names::{Asker, LookupAnswer};
 /// Signed runs in one frame, and their hashes. Both together stay below the longest frame.
 const RUNS_PER_FRAME: usize = 1024;
 const HASHES_PER_FRAME: usize = 16 << 10;
+/// Runs of states in one frame: up to 80 KiB, and about 1 ms of work for the child.
+pub(super) const STATE_RUNS_PER_FRAME: usize = 32;
 
 /// How many of `runs`, from the front, go into one frame. The first always does.
 pub(super) fn runs_in_frame(runs: &[PieceRun]) -> usize {
@@ -165,6 +167,7 @@ async fn follow_or_start(
         place: running,
         child,
         told_of_slow_client: false,
+        sent_states: 0,
         ended: false,
     };
     stream.report_child_count(0);
@@ -258,6 +261,8 @@ struct AvailabilityStream {
     watch: ContentFollower,
     changes: watch::Receiver<u64>,
     announced: PieceSet,
+    /// How many runs of states the child has been sent.
+    sent_states: usize,
     child: Subscriber,
     told_of_slow_client: bool,
     ended: bool,
@@ -324,7 +329,9 @@ impl AvailabilityStream {
         let phase = self.place.progress().view().phase.clone();
         let (held, position) = self.place.offered();
         if matches!(phase, SharedDownloadPhase::Failed(_))
-            || matches!(phase, SharedDownloadPhase::Stored(_)) && self.announced.is_full()
+            || matches!(phase, SharedDownloadPhase::Stored(_))
+                && self.announced.is_full()
+                && !self.is_announcement_final()
         {
             return StreamUpdate::End;
         }
@@ -332,12 +339,11 @@ impl AvailabilityStream {
         let (mut new, withheld) = self.watch.announceable(holding);
         new.subtract(&self.announced);
         let was_slow = std::mem::replace(&mut self.told_of_slow_client, position.has_slow_client);
-        if new.is_empty() && was_slow == position.has_slow_client {
+        if new.is_empty() && was_slow == position.has_slow_client && !self.are_states_due() {
             return StreamUpdate::Nothing { withheld };
         }
         let (available, runs) = self.first_of(&new);
         self.announced.union(&available);
-        self.ended = self.announced.is_full() && self.is_announcement_final();
         StreamUpdate::Frame(self.frame(&available, runs))
     }
 
@@ -378,12 +384,40 @@ impl AvailabilityStream {
         (available, runs)
     }
 
-    fn frame(&self, available: &PieceSet, runs: Vec<PieceRun>) -> Bytes {
+    /// States usually wait for the next frame with pieces, since a frame of their own would wake the child.
+    fn are_states_due(&self) -> bool {
+        match self.unsent_states() {
+            0 => self.has_sent_all(),
+            unsent => unsent >= STATE_RUNS_PER_FRAME || self.announced.is_full(),
+        }
+    }
+
+    fn unsent_states(&self) -> usize {
+        self.place.states().announcements() - self.sent_states
+    }
+
+    /// A reader's hash may be far behind its last piece, so its stream stays open for the states.
+    fn has_sent_all(&self) -> bool {
+        self.announced.is_full()
+            && self.is_announcement_final()
+            && (self.place.states().is_full() || !self.place.progress().view().reads)
+            && self.unsent_states() == 0
+    }
+
+    fn frame(&mut self, available: &PieceSet, runs: Vec<PieceRun>) -> Bytes {
+        let signer = self.serving.downloads.signer();
+        let states = self
+            .place
+            .states()
+            .announce(self.sent_states, STATE_RUNS_PER_FRAME, signer);
+        self.sent_states += states.len();
+        self.ended = self.has_sent_all();
         let received_bytes = self.place.progress().view().received_bytes;
         encode_frame(&Availability {
             size: self.place.progress().geometry.size(),
             available: available.runs(),
             runs,
+            states,
             complete: self.ended,
             position: Some(self.place.offered().1),
             received_bytes,

@@ -10,22 +10,22 @@ use darner_mirror_store::StoredContent;
 use darner_mirror_swarm::peers::encode_frame;
 use darner_proto::geometry::Geometry;
 use darner_proto::peer::{Availability, ReaderReport};
-use darner_proto::piece_map::PieceRun;
+use darner_proto::piece_map::PieceMap;
 use darner_proto::pulls::WaitCause;
 use darner_proto::timeouts;
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
 use super::PeerServerState;
-use super::availability::runs_in_frame;
+use super::availability::{STATE_RUNS_PER_FRAME, runs_in_frame};
 
 pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
     let downloads = serving.downloads.clone();
     let meanwhile = match downloads.piece_map(&content) {
-        Some(runs) if downloads.should_sign_again(&runs) => {
-            Some(Ok(map_frames(content.size(), &runs, false)))
+        Some(map) if downloads.should_sign_again(&map.runs) => {
+            Some(Ok(map_frames(content.size(), &map, false)))
         }
-        Some(runs) => return Body::from(complete_frames(content.size(), &runs)),
+        Some(map) => return Body::from(complete_frames(content.size(), &map)),
         None => None,
     };
     let state = Some((
@@ -44,7 +44,7 @@ pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body 
         }
         let rebuilt = downloads
             .piece_map(&content)
-            .map(|runs| complete_frames(content.size(), &runs));
+            .map(|map| complete_frames(content.size(), &map));
         Some((
             rebuilt.ok_or_else(|| io::Error::other("no piece map")),
             None,
@@ -58,6 +58,7 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
         size: content.size(),
         available: Vec::new(),
         runs: Vec::new(),
+        states: Vec::new(),
         complete: false,
         position: None,
         received_bytes: 0,
@@ -68,24 +69,23 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
     })
 }
 
-fn complete_frames(size: u64, runs: &[PieceRun]) -> Bytes {
-    map_frames(size, runs, true)
+fn complete_frames(size: u64, map: &PieceMap) -> Bytes {
+    map_frames(size, map, true)
 }
 
-fn map_frames(size: u64, mut runs: &[PieceRun], ends_stream: bool) -> Bytes {
-    let pieces = Geometry::of(size).pieces();
+/// The pieces are offered with the last hashes. Further states follow while the child requests the first pieces.
+fn map_frames(size: u64, map: &PieceMap, ends_stream: bool) -> Bytes {
+    let mut pieces = Some(0..Geometry::of(size).pieces()).filter(|pieces| !pieces.is_empty());
+    let (mut runs, mut states) = (&map.runs[..], map.states.chunks(STATE_RUNS_PER_FRAME));
     let (mut frames, mut last) = (Vec::new(), false);
     while !last {
         let (now, rest) = runs.split_at(runs_in_frame(runs));
-        (runs, last) = (rest, rest.is_empty());
+        (runs, last) = (rest, rest.is_empty() && states.len() <= 1);
         frames.extend(encode_frame(&Availability {
             size,
-            available: if last && pieces > 0 {
-                std::iter::once(0..pieces).collect()
-            } else {
-                Vec::new()
-            },
+            available: Vec::from_iter(pieces.take_if(|_| rest.is_empty())),
             runs: now.to_vec(),
+            states: states.next().unwrap_or_default().to_vec(),
             complete: last && ends_stream,
             position: None,
             received_bytes: size,
@@ -101,11 +101,38 @@ mod tests {
     use darner_proto::digest::Digest;
     use darner_proto::geometry::{MAX_PIECES, MAX_SIZE};
     use darner_proto::peer::MAX_FRAME;
-    use darner_proto::piece_map::PieceSigner;
+    use darner_proto::piece_map::{PieceRun, PieceSigner};
     use darner_proto::wire;
     use prost::Message as _;
 
     use super::*;
+
+    fn next_frame(frames: &mut Bytes) -> Availability {
+        let length = frames.get_u32() as usize;
+        assert!(length <= MAX_FRAME);
+        let frame = wire::Availability::decode(frames.split_to(length)).unwrap();
+        Availability::try_from(frame).unwrap()
+    }
+
+    #[test]
+    fn pieces_are_offered_with_the_first_states_and_the_other_states_follow() {
+        let size = 80 << 20;
+        let run = |number| wire::StateRun {
+            number,
+            states: vec![0; 65 * 32].into(),
+            ..Default::default()
+        };
+        let parse = |run| darner_proto::hash_states::StateRun::from_wire(run, size).unwrap();
+        let map = PieceMap {
+            runs: Vec::new(),
+            states: (0..40).map(run).map(parse).collect(),
+        };
+        let mut frames = complete_frames(size, &map);
+        let (first, last) = (next_frame(&mut frames), next_frame(&mut frames));
+        assert_eq!((first.available, first.complete), (vec![0..320], false));
+        assert_eq!((last.available, last.complete), (Vec::new(), true));
+        assert!([first.states, last.states].concat() == map.states);
+    }
 
     #[test]
     fn the_piece_map_of_the_largest_content_arrives_in_frames_that_children_accept() {
@@ -113,12 +140,18 @@ mod tests {
         let signer = PieceSigner::from_pkcs8("seed".parse().unwrap(), &key).unwrap();
         let hashes = vec![[7; 32]; MAX_PIECES as usize];
         let runs = signer.sign_all(&Digest::sha256(b"x"), MAX_SIZE, 0, &hashes);
-        let (mut frames, mut received) = (complete_frames(MAX_SIZE, &runs), Vec::new());
+        let (mut frames, mut received) = (
+            complete_frames(
+                MAX_SIZE,
+                &PieceMap {
+                    runs: runs.clone(),
+                    states: Vec::new(),
+                },
+            ),
+            Vec::new(),
+        );
         while !frames.is_empty() {
-            let length = frames.get_u32() as usize;
-            assert!(length <= MAX_FRAME);
-            let frame = wire::Availability::decode(frames.split_to(length)).unwrap();
-            let frame = Availability::try_from(frame).unwrap();
+            let frame = next_frame(&mut frames);
             assert_eq!(frame.complete, frames.is_empty());
             received.extend(frame.runs);
         }

@@ -1,8 +1,9 @@
 //! Computes the digest of the complete content while pieces arrive. The thread that has written a
 //! piece continues the digest, since the piece is still in its cache. Earlier pieces are taken from
-//! memory, or read back from the file.
+//! memory, or read back from the file. A piece that was checked by its states needs neither.
 
-use darner_proto::digest::{Digest, Hasher};
+use darner_proto::digest::Digest;
+use darner_proto::hash_states::DigestChain;
 
 use super::super::{StoreError, disk};
 use super::{PartialShared, PartialStage};
@@ -10,24 +11,24 @@ use super::{PartialShared, PartialStage};
 /// The digest of all pieces before `next`.
 #[derive(Debug)]
 pub(super) struct RunningDigest {
-    hasher: Hasher,
+    chain: DigestChain,
     next: u32,
     /// For pieces that are read back.
     buffer: Vec<u8>,
 }
 
 impl RunningDigest {
-    pub(super) fn new(digest: &Digest) -> Self {
+    pub(super) fn new(digest: &Digest, size: u64) -> Self {
         Self {
-            hasher: digest.hasher(),
+            chain: DigestChain::new(digest, size),
             next: 0,
             buffer: Vec::new(),
         }
     }
 
-    /// The digest of all pieces so far.
-    pub(super) fn found(&self) -> Digest {
-        self.hasher.clone().finish()
+    /// `None` before the last piece.
+    pub(super) fn found(&self) -> Option<Digest> {
+        self.chain.digest()
     }
 }
 
@@ -44,8 +45,9 @@ impl PartialShared {
         let Some(hashing) = self.hashing.try_lock() else {
             return false;
         };
-        hashing.next == self.geometry.pieces()
-            && self.digest.admits(&hashing.found())
+        hashing
+            .found()
+            .is_some_and(|found| self.digest.admits(&found))
             && self.state().stage != PartialStage::Discarded
     }
 
@@ -90,22 +92,40 @@ impl PartialShared {
     fn continue_hashing(&self, hashing: &mut RunningDigest, piece: u32) -> Result<(), StoreError> {
         for index in hashing.next..piece {
             let hot = self.hot.lock().take(index);
-            match hot {
-                Some(hot) => hashing.hasher.update(hot.bytes()),
-                None => self.hash_from_disk(hashing, index)?,
+            let checked = self.state().checked.get(&index).cloned();
+            if !checked.is_some_and(|checked| hashing.chain.skip(&checked.evidence)) {
+                match hot {
+                    Some(hot) => self
+                        .states
+                        .hash_piece(&mut hashing.chain, index, hot.bytes()),
+                    None => self
+                        .hash_from_disk(hashing, index)
+                        .map_err(|error| self.failed("read from", error))?,
+                }
             }
+            self.states.record(&mut hashing.chain);
             hashing.next = index + 1;
         }
         Ok(())
     }
 
-    fn hash_from_disk(&self, hashing: &mut RunningDigest, index: u32) -> Result<(), StoreError> {
-        let mut hasher = hashing.hasher.clone();
-        let range = self.geometry.bytes_of(index);
-        let take = |bytes: &[u8]| hasher.update(bytes);
-        disk::feed(&self.file, range, &mut hashing.buffer, take, || false)
-            .map_err(|error| self.failed("read from", error))?;
-        hashing.hasher = hasher;
+    fn hash_from_disk(&self, hashing: &mut RunningDigest, index: u32) -> std::io::Result<()> {
+        let RunningDigest { chain, buffer, .. } = hashing;
+        // An earlier read may have failed within the piece.
+        let rest = chain.position()..self.geometry.bytes_of(index).end;
+        // States need the whole piece in memory.
+        if self.states.covers(index) && rest.end - rest.start <= disk::CHUNK {
+            self.states
+                .hash_piece(chain, index, &disk::read(&self.file, rest)?);
+        } else {
+            disk::feed(
+                &self.file,
+                rest,
+                buffer,
+                |bytes| chain.update(bytes),
+                || false,
+            )?;
+        }
         Ok(())
     }
 }

@@ -25,7 +25,7 @@ impl PartialShared {
         state.unchecked.remove(&index);
         if let Some(run) = run {
             state.held.insert(index);
-            state.runs.insert(index, run);
+            state.checked.insert(index, run.into());
         }
         drop(state);
         self.settled.notify_all();

@@ -1,10 +1,9 @@
 //! Writes pieces with their signed hashes.
 
 use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use darner_proto::piece_map::PieceRun;
+use darner_proto::hash_states::{CheckedPiece, PieceEvidence};
 use tokio::sync::oneshot;
 
 use super::super::done;
@@ -23,13 +22,13 @@ impl PartialShared {
     fn write_all<E>(
         &self,
         pieces: Vec<(u32, Bytes)>,
-        state: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, E>,
+        state: impl Fn(u32, &[u8]) -> Result<CheckedPiece, E>,
     ) -> Result<WrittenPieces<E>, StoreError> {
         let mut held = Vec::with_capacity(pieces.len());
         for (index, piece) in pieces {
             match state(index, &piece) {
-                Ok(run) => {
-                    self.write(index, piece, &run)?;
+                Ok(checked) => {
+                    self.write(index, piece, checked)?;
                     held.push(index);
                 }
                 Err(refused) => {
@@ -42,10 +41,10 @@ impl PartialShared {
         Ok(WrittenPieces { held, refused })
     }
 
-    fn write(&self, index: u32, piece: Bytes, run: &Arc<PieceRun>) -> Result<(), StoreError> {
+    fn write(&self, index: u32, piece: Bytes, checked: CheckedPiece) -> Result<(), StoreError> {
         let bytes = self.geometry.bytes_of(index);
         let fits = piece.len() as u64 == bytes.end - bytes.start && !piece.is_empty();
-        if !fits || !run.indexes().contains(&index) {
+        if !fits || !checked.run.indexes().contains(&index) {
             return Err(self.missing(bytes));
         }
         if !self.claim(index)? {
@@ -64,7 +63,7 @@ impl PartialShared {
             .write_all_at(&piece[exposed..], bytes.start + exposed as u64);
         if written.is_ok()
             && let Some(journal) = &self.journal
-            && let Err(error) = journal.lock().note(index, run)
+            && let Err(error) = journal.lock().note(index, &checked.run)
         {
             // The download does not need it; a restart will download the piece again.
             tracing::debug!(digest = %self.digest, index, %error, "cannot record a piece in the journal");
@@ -74,16 +73,18 @@ impl PartialShared {
         if written.is_ok() {
             state.early.remove(&index);
             state.held.insert(index);
-            state.runs.insert(index, run.clone());
-            // Under the lock, so that hashing finds the piece in memory as soon as it is held.
-            let mut hot = self.hot.lock();
-            let early = state.held.end_of_run(hot.due()) <= index;
-            hot.keep(
-                index,
-                self.geometry.piece_length(),
-                piece,
-                early.then_some(&self.store.hot),
-            );
+            if !matches!(checked.evidence, PieceEvidence::States(_)) {
+                // Under the lock, so that hashing finds the piece in memory as soon as it is held.
+                let mut hot = self.hot.lock();
+                let early = state.held.end_of_run(hot.due()) <= index;
+                hot.keep(
+                    index,
+                    self.geometry.piece_length(),
+                    piece,
+                    early.then_some(&self.store.hot),
+                );
+            }
+            state.checked.insert(index, checked);
         }
         drop(state);
         self.settled.notify_all();
@@ -125,7 +126,7 @@ impl PartialContent {
     pub async fn write<E: Send + 'static>(
         &self,
         pieces: Vec<(u32, Bytes)>,
-        state: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, E> + Send + 'static,
+        state: impl Fn(u32, &[u8]) -> Result<CheckedPiece, E> + Send + 'static,
     ) -> Result<WrittenPieces<E>, StoreError> {
         let shared = self.shared.clone();
         let (sender, receiver) = oneshot::channel();

@@ -54,14 +54,14 @@ async fn pieces_in_any_order_become_content() {
         0
     );
 
-    store.set_piece_map(&sample.digest, &sample.runs).unwrap();
-    assert_eq!(store.piece_map(&sample.digest), Some(sample.runs.clone()));
+    store.set_piece_map(&sample.digest, &sample.map()).unwrap();
+    assert_eq!(store.piece_map(&sample.digest), Some(sample.map()));
     let again = store.begin(&sample.digest, sample.size()).await;
     assert!(matches!(again, Err(StoreError::Held(_))));
     drop((content, reader));
     drop(fixture.store);
     let store = open(&fixture.path).unwrap();
-    assert_eq!(store.piece_map(&sample.digest), Some(sample.runs));
+    assert_eq!(store.piece_map(&sample.digest), Some(sample.map()));
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn writing_ends_with_a_piece_that_is_refused() {
     let runs = sample.runs.clone();
     let state = move |index: u32, _: &[u8]| match index {
         1 => Err("not this one"),
-        index => Ok(Arc::new(runs[index as usize].clone())),
+        index => Ok(Arc::new(runs[index as usize].clone()).into()),
     };
     let written = partial.write(pieces, state).await.unwrap();
     let held: Vec<_> = written.held.clone();
@@ -176,7 +176,7 @@ async fn the_map_is_there_as_soon_as_the_content_is() {
     copy_directory(&fixture.path, &copy);
     let store = open(&copy).unwrap();
     assert!(store.size_of(&sample.digest).is_some());
-    assert_eq!(store.piece_map(&sample.digest), Some(sample.runs));
+    assert_eq!(store.piece_map(&sample.digest), Some(sample.map()));
 }
 
 #[tokio::test]

@@ -213,3 +213,22 @@ async fn scrubs_of_two_stores_count_together_and_pause_for_downloads_to_either()
         assert!(text.contains(&format!("\ndarner_store_{line}\n")), "{text}");
     }
 }
+
+#[tokio::test]
+async fn scrubbing_adds_states_to_an_old_piece_map() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = scrubbed(&directory.path().join("store"), SOON);
+    let sample = Sample::new(3 * MIB + 5, 1);
+    store
+        .put(&sample.digest, sample.content.clone())
+        .await
+        .unwrap();
+    let (mut old, new) = (sample.map(), sample.map());
+    old.states.clear();
+    assert_ne!(old, new);
+    store.set_piece_map(&sample.digest, &old).unwrap();
+    until("the states", || {
+        store.piece_map(&sample.digest).as_ref() == Some(&new)
+    })
+    .await;
+}

@@ -32,8 +32,8 @@ fn fill(path: &Path) {
         };
         blob_change(&digest, record)
     });
-    let migrated = crate::IndexChange::set(
-        crate::IndexTable::State,
+    let migrated = crate::index::IndexChange::set(
+        crate::index::IndexTable::State,
         crate::senders::MIGRATED.to_vec(),
         vec![1],
     );

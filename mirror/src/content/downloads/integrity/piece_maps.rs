@@ -7,8 +7,9 @@ use std::sync::Arc;
 use darner_mirror_store::StoredContent;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
+use darner_proto::hash_states::StateRun;
 use darner_proto::id::Role;
-use darner_proto::piece_map::{PieceHash, PieceRun};
+use darner_proto::piece_map::{PieceHash, PieceMap, PieceRun, PieceSigner};
 use darner_proto::piece_set::PieceSet;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -37,15 +38,41 @@ impl Default for PieceMapRebuilds {
 }
 
 impl Downloads {
+    pub(crate) fn signer(&self) -> &PieceSigner {
+        &self.parts().signer
+    }
+
     /// The stored map, if it covers all pieces.
-    pub(crate) fn piece_map(&self, content: &StoredContent) -> Option<Vec<PieceRun>> {
-        let runs = self.parts().store.piece_map(&content.digest());
-        let runs = runs.unwrap_or_default();
+    fn stored_piece_map(&self, content: &StoredContent) -> Option<PieceMap> {
+        let map = self
+            .parts()
+            .store
+            .piece_map(&content.digest())
+            .unwrap_or_default();
         let mut covered = PieceSet::empty(Geometry::of(content.size()).pieces());
-        for run in &runs {
+        for run in &map.runs {
             covered.insert_range(run.indexes());
         }
-        covered.is_full().then_some(runs)
+        covered.is_full().then_some(map)
+    }
+
+    /// The same for a child. This node signs its own states when the first child asks for them.
+    pub(crate) fn piece_map(&self, content: &StoredContent) -> Option<PieceMap> {
+        let mut map = self.stored_piece_map(content)?;
+        if !map.states.iter().all(StateRun::is_signed) {
+            for run in &mut map.states {
+                run.sign(self.signer(), &content.digest(), content.size());
+            }
+            self.store_piece_map(content, &map);
+        }
+        Some(map)
+    }
+
+    fn store_piece_map(&self, content: &StoredContent, map: &PieceMap) {
+        let digest = content.digest();
+        if let Err(error) = self.parts().store.set_piece_map(&digest, map) {
+            tracing::debug!(%digest, %error, "cannot store a piece map");
+        }
     }
 
     /// Whether this node is a seed, and a mirror has signed some of `runs`. Children may not trust those.
@@ -62,7 +89,7 @@ impl Downloads {
     /// The hash of each piece according to the stored map.
     pub(super) fn piece_hashes(&self, content: &StoredContent) -> Option<Arc<[PieceHash]>> {
         let mut hashes = vec![PieceHash::default(); Geometry::of(content.size()).pieces() as usize];
-        for run in self.piece_map(content)? {
+        for run in self.stored_piece_map(content)?.runs {
             let slots = hashes.iter_mut().skip(run.first as usize);
             slots.zip(run.hashes).for_each(|(slot, hash)| *slot = hash);
         }
@@ -101,12 +128,9 @@ impl Downloads {
     async fn verify_and_sign(&self, content: &StoredContent) -> Option<Arc<[PieceHash]>> {
         let _permit = self.inner.integrity.rebuilds.permits.acquire().await;
         // The store logs why it fails.
-        let hashes = content.verified_hashes().await.ok()?;
-        let (parts, digest) = (self.parts(), content.digest());
-        let runs = parts.signer.sign_all(&digest, content.size(), 0, &hashes);
-        if let Err(error) = parts.store.set_piece_map(&digest, &runs) {
-            tracing::debug!(%digest, %error, "cannot store a piece map");
-        }
-        Some(hashes.into())
+        let hashed = content.verified_hashes().await.ok()?;
+        let hashes = hashed.hashes().into();
+        self.store_piece_map(content, &hashed.into_map(self.signer()));
+        Some(hashes)
     }
 }

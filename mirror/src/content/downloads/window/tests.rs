@@ -83,7 +83,12 @@ async fn the_runtimes_file_is_used_until_a_piece_in_it_is_wrong_or_missing() {
             RuntimeIngest::find(folder.path(), &digest()),
         );
         for (index, piece) in (0..).zip(&pieces) {
-            window.add_piece(index, piece.clone(), ServedFrom::Peer, Some(run.clone()));
+            window.add_piece(
+                index,
+                piece.clone(),
+                ServedFrom::Peer,
+                Some(run.clone().into()),
+            );
         }
         move_to(&window, 2..4);
         window.until_room_for(3).await;
@@ -92,5 +97,30 @@ async fn the_runtimes_file_is_used_until_a_piece_in_it_is_wrong_or_missing() {
         assert_eq!(window.piece(0, &buffers).await.unwrap(), pieces[0]);
         assert!(window.piece(1, &buffers).await.is_none() && !window.is_backed());
         assert_eq!(window.piece(2, &buffers).await.unwrap(), pieces[2]);
+    }
+}
+
+#[test]
+fn a_parents_piece_does_not_prove_the_early_part_that_the_client_got() {
+    let (layer, piece) = (Bytes::from(vec![7; 8 * UNIT as usize]), ..UNIT as usize);
+    let run = Arc::new(PieceRun {
+        first: 0,
+        hashes: vec![[0; 32]],
+        signer: "seed".parse().unwrap(),
+        signature: Vec::new(),
+    });
+    for early in [7, 8] {
+        let window = open(WindowRole::Member, 0..8 * UNIT, None);
+        let [mut of_seed, mut chain] = [(); 2].map(|()| DigestChain::new(&digest(), 8 * UNIT));
+        of_seed.update(&layer);
+        window
+            .states
+            .learn(of_seed.into_states().remove(0), |_| true);
+        let checked = window.states.check(0, &layer[piece], &run, false).unwrap();
+        window.add_piece(0, layer.slice(piece), ServedFrom::Peer, Some(checked));
+        window.hash(&mut chain, &[early]);
+        window.hash(&mut chain, &layer[1..piece.end]);
+        chain.update(&layer[piece.end..]);
+        assert_eq!(chain.digest() == Some(Digest::sha256(&layer)), early == 7);
     }
 }

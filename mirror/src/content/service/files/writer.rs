@@ -56,7 +56,7 @@ impl FileWriter {
         let sign = move |_, piece: &[u8]| {
             let hashes = vec![piece_map::hash(piece)];
             let run = signer.sign(&digest, size, index, hashes);
-            Ok::<_, Infallible>(Arc::new(run))
+            Ok::<_, Infallible>(Arc::new(run).into())
         };
         // Takes a shared buffer only for complete pieces, since a slow client would block downloads
         // that wait for one.
