@@ -7,13 +7,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use darner_proto::geometry::Geometry;
+use darner_proto::geometry::{Geometry, MIN_PIECE_LENGTH};
 
 use crate::download::{WindowExtent, WindowPlan};
 
 /// The memory of all windows.
 pub const MAX_WINDOW_MEMORY: u64 = 52 << 20;
 const SHARED_MEMORY: u64 = 40 << 20;
+/// Layers with longer pieces leave this much, so that a small image does not wait for them.
+const FOR_SMALL_LAYERS: u64 = 2 << 20;
 
 /// What one window asks for, in pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +77,9 @@ impl WindowShares {
         let length = ((wanted.min(self.share()).min(available) / claim.piece_length) as u32)
             .max(claim.least);
         let has = claim.bytes(length.max(claim.in_use));
-        if has > had && (of_others + has > MAX_WINDOW_MEMORY || has - had > free) {
+        let is_small = claim.piece_length == MIN_PIECE_LENGTH;
+        let limit = MAX_WINDOW_MEMORY - if is_small { 0 } else { FOR_SMALL_LAYERS };
+        if has > had && (of_others + has > limit || has - had > free) {
             return 0;
         }
         self.windows.insert(window, (wanted, has));
@@ -144,7 +148,12 @@ mod tests {
         let lengths: Vec<_> = (0..9)
             .map(|window| shares.claim(window, claim(32, 0), u64::MAX))
             .collect();
-        assert_eq!(lengths, [32, 8, 2, 2, 2, 2, 2, 2, 0]);
+        assert_eq!(lengths, [32, 8, 2, 2, 2, 2, 2, 0, 0]);
+        assert_eq!(
+            shares.claim(9, WindowClaim::first(Geometry::of(1), &(0..1)), u64::MAX),
+            1
+        );
+        shares.release(9);
         shares.release(2);
         assert_eq!(shares.claim(8, claim(32, 0), u64::MAX), 2);
     }

@@ -301,42 +301,87 @@ fn a_private_layer_is_written_once_and_offered() {
 
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
-fn a_download_continues_a_passed_layer_whose_holders_die() {
-    scene::run("rt_once_holders_die", async |scene| {
-        let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
-        let (before, image) = (&rig.upstream.images.tiny, &rig.upstream.images.big);
-        let containerd = rig.containerd(Release::Forky, &[before]).await?;
-        let warm = rig.warm_mirror(containerd.root()).await?;
-        until_offered(&warm, size(before)).await?;
-        let mut holders = Vec::new();
-        for name in ["first", "second", "third"] {
-            holders.push(rig.empty_mirror(name).await?);
-            TestClient::new(&holders[holders.len() - 1], NAME)?
-                .pull(image)
-                .await?;
-        }
-        rig.until_downloads_are_announced().await?;
-        // More than the sockets' buffers hold.
-        let layer = image.largest()?;
-        let request = TestClient::new(&warm, NAME)?.request(Method::GET, &image.blob_path(layer));
-        let reading = request
-            .header("user-agent", "containerd/v2.1.9")
-            .send()
+fn only_the_seed_and_containerd_write_a_new_layer() {
+    scene::run("rt_once_new", async |scene| {
+        let rig = RuntimeContentCluster::start(scene).await?;
+        let image = &rig.upstream.images.middle;
+        let containerd = rig
+            .containerd(Release::Forky, &[&rig.upstream.images.tiny])
             .await?;
-        let own = metric(&warm, "darner_store_bytes").await;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        until_offered(&warm, size(&rig.upstream.images.tiny)).await?;
+        containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
+        containerd.pull(&image.reference(NAME)).await?;
+        let (own, largest) = (
+            metric(&warm, "darner_store_bytes").await,
+            image.largest()?.size as f64,
+        );
         ensure!(
-            reading.headers()[SOURCE] == "peer" && own < Some(1e5),
+            own < Some(size(image) - largest / 2.0),
             "the store has {own:?} bytes"
         );
-        for holder in &mut holders {
-            holder.kill()?;
-        }
-        ensure!(layer.digest.matches(&reading.bytes().await?));
-        until_held(&warm, "the download is stored", |own, _| {
-            own >= layer.size as f64
-        })
-        .await
+        until_offered(&warm, largest).await?;
+        rig.upstream.check_read_once(image)
     });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_passed_layer_whose_holders_die_continues_from_the_registry() {
+    a_passed_layer_continues(false);
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_passed_layer_continues_from_the_download_of_a_second_client() {
+    a_passed_layer_continues(true);
+}
+
+fn a_passed_layer_continues(has_second_client: bool) {
+    scene::run(
+        &format!("rt_continues_{has_second_client}"),
+        async |scene| {
+            let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
+            let (before, image) = (&rig.upstream.images.tiny, &rig.upstream.images.big);
+            let containerd = rig.containerd(Release::Forky, &[before]).await?;
+            let warm = rig.warm_mirror(containerd.root()).await?;
+            until_offered(&warm, size(before)).await?;
+            let mut holders = Vec::new();
+            for name in ["first", "second", "third"] {
+                holders.push(rig.empty_mirror(name).await?);
+                TestClient::new(&holders[holders.len() - 1], NAME)?
+                    .pull(image)
+                    .await?;
+            }
+            rig.until_downloads_are_announced().await?;
+            // More than the sockets' buffers hold.
+            let layer = image.largest()?;
+            let request =
+                TestClient::new(&warm, NAME)?.request(Method::GET, &image.blob_path(layer));
+            let reading = request
+                .header("user-agent", "containerd/v2.1.9")
+                .send()
+                .await?;
+            let own = metric(&warm, "darner_store_bytes").await;
+            ensure!(
+                reading.headers()[SOURCE] == "peer" && own < Some(1e5),
+                "the store has {own:?} bytes"
+            );
+            for holder in &mut holders {
+                holder.kill()?;
+            }
+            if has_second_client {
+                TestClient::new(&warm, NAME)?.blob(image, layer).await?;
+            }
+            ensure!(layer.digest.matches(&reading.bytes().await?));
+            let own = metric(&warm, "darner_store_bytes").await;
+            ensure!(
+                (own >= Some(layer.size as f64)) == has_second_client,
+                "the store has {own:?} bytes"
+            );
+            Ok(())
+        },
+    );
 }
 
 fn earlier_images_are_served_in_an_outage(seeds: usize) {

@@ -66,13 +66,16 @@ impl WindowPlan {
     /// One piece arrives while the client reads another.
     pub const MIN_LENGTH: u32 = 2;
 
-    /// The length that a new window asks for.
+    /// The length that a new window asks for. A guest keeps it, since its client may not read all that it has requested.
     pub fn first_length(geometry: Geometry) -> u32 {
-        geometry
-            .pieces_in(SHORT_BYTES)
-            .max(SHORT_PIECES)
-            .min(long_length(geometry))
+        geometry.pieces_in(SHORT_BYTES).max(Self::MIN_LENGTH)
     }
+}
+
+fn short_length(geometry: Geometry) -> u32 {
+    WindowPlan::first_length(geometry)
+        .max(SHORT_PIECES)
+        .min(long_length(geometry))
 }
 
 fn long_length(geometry: Geometry) -> u32 {
@@ -124,9 +127,7 @@ impl DownloadWindow {
     }
 
     pub(super) fn step(&self, geometry: Geometry) -> u32 {
-        self.ahead()
-            .min(WindowPlan::first_length(geometry))
-            .div_ceil(STEPS)
+        self.ahead().min(short_length(geometry)).div_ceil(STEPS)
     }
 
     /// The pieces that it would have in memory if no neighbour needed earlier ones.
@@ -236,7 +237,8 @@ impl DownloadState {
         let useful = match window.is_long {
             _ if self.core.held.is_full() => window.in_memory.len() as u32,
             true => long_length(geometry),
-            false => WindowPlan::first_length(geometry),
+            false if self.core.is_guest() => WindowPlan::first_length(geometry),
+            false => short_length(geometry),
         };
         Some(WindowExtent {
             in_memory: window.in_memory.clone(),

@@ -168,10 +168,11 @@ impl PieceWindow {
         }
     }
 
-    /// No further piece will arrive. The client gets `failure` if it needs one.
-    pub(super) fn close(&self, failure: DownloadFailure) {
-        self.content.lock().failure = Some(failure);
+    /// The download has ended. Without a `failure`, its last piece may be about to be added.
+    pub(super) fn close(&self, failure: Option<DownloadFailure>) {
+        self.content.lock().failure = failure;
         self.changed.notify_one();
+        let failure = failure.unwrap_or(DownloadFailure::Stopping);
         self.progress
             .change(|view| view.phase = SharedDownloadPhase::Failed(failure));
     }

@@ -74,10 +74,10 @@ mod tests {
                 .then_some(window)
         };
         let (pieces, windows) = (fill(1 << 30), Vec::from_iter(std::iter::from_fn(open)));
-        assert_eq!((pieces.len(), windows.len(), fill(1).len()), (56, 2, 8));
+        assert_eq!((pieces.len(), windows.len(), fill(1).len()), (56, 4, 8));
         drop(pieces);
         let more = Vec::from_iter(std::iter::from_fn(open));
-        assert_eq!((more.len(), fill(1 << 30).len()), (9, 20));
+        assert_eq!((more.len(), fill(1 << 30).len()), (11, 22));
         drop((windows, more));
         assert_eq!(fill(1).len(), 80);
     }

@@ -12,9 +12,9 @@ use darner_proto::scheduler::{Join, Outcome};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::super::PieceWindow;
 use super::super::buffers::WindowReservation;
 use super::super::members::SwarmMembership;
-use super::super::{DownloadFailure, PieceWindow};
 use super::{DownloadContext, DownloadDriver, DownloadInbox, TICK, drive};
 
 /// Keeps a window's memory in step with the state machine.
@@ -86,7 +86,7 @@ pub(in super::super) async fn run_in_window(
         }
     };
     drop(membership);
-    pieces.close(ended.err().unwrap_or(DownloadFailure::Stopping));
+    pieces.close(ended.err());
 }
 
 impl DownloadDriver {

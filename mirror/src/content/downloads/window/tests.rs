@@ -46,7 +46,9 @@ fn the_client_gets_each_byte_once_and_a_failure_last() {
     assert_eq!(read(UNIT - 4), Some(Ok("a".into())));
     window.add_piece(0, "abcd".into(), ServedFrom::Upstream, None);
     window.add_part(0, 0, "a".into());
-    window.close(DownloadFailure::Stopping);
+    window.close(None);
+    assert_eq!(read(2 * UNIT), None);
+    window.close(Some(DownloadFailure::Stopping));
     assert_eq!(read(UNIT - 3), Some(Ok("bcd".into())));
     assert_eq!(read(UNIT).unwrap().unwrap().len() as u64, UNIT);
     assert_eq!(read(2 * UNIT), Some(Err(DownloadFailure::Stopping)));
