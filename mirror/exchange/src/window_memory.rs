@@ -14,6 +14,8 @@ use crate::download::{WindowExtent, WindowPlan};
 /// The memory of all windows.
 pub const MAX_WINDOW_MEMORY: u64 = 52 << 20;
 const SHARED_MEMORY: u64 = 40 << 20;
+/// Each further window leaves one piece of the shared memory for the buffers of its connections.
+const USUAL_WINDOWS: u64 = 16;
 /// Layers with longer pieces leave this much, so that a small image does not wait for them.
 const FOR_SMALL_LAYERS: u64 = 2 << 20;
 
@@ -99,7 +101,12 @@ impl WindowShares {
     fn share(&self) -> u64 {
         let mut wanted: Vec<_> = self.windows.values().map(|(wanted, _)| *wanted).collect();
         wanted.sort_unstable();
-        let mut left = SHARED_MEMORY;
+        let long = wanted
+            .iter()
+            .filter(|bytes| **bytes >= crate::SMALL_CONTENT)
+            .count() as u64;
+        let connections = long.saturating_sub(USUAL_WINDOWS) * MIN_PIECE_LENGTH;
+        let mut left = SHARED_MEMORY.saturating_sub(connections);
         for (served, bytes) in wanted.iter().enumerate() {
             let equal = left / (wanted.len() - served) as u64;
             if *bytes > equal {

@@ -336,7 +336,7 @@ impl Downloads {
             Err(error) => match self.inner.parts.store.get(digest) {
                 Some(content) => Ok(OpenedContent::Stored(content)),
                 None if matches!(error, StoreError::Full { .. }) => {
-                    tracing::warn!(%digest, %error, "cannot store the content; passing it through");
+                    tracing::debug!(%digest, %error, "cannot store the content; passing it through");
                     Ok(OpenedContent::Bypass)
                 }
                 None => {

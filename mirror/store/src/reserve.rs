@@ -84,6 +84,10 @@ impl DiskReserve {
             .saturating_sub(reserve.bytes(space))
     }
 
+    pub(super) fn is_near_eviction(self, space: DiskSpace) -> bool {
+        self.room_for_runtime(space, space.total / 1000 * YIELD_DEPTH) == 0
+    }
+
     /// The free space that is wanted, if evicting `evictable` bytes would not reach it.
     pub(super) fn unreachable(self, space: DiskSpace, evictable: u64) -> Option<u64> {
         let wanted = self.bytes(space).max((space.total / 100).min(FULL_BELOW));

@@ -35,6 +35,15 @@ impl ContentStore {
         &self.inner.runtime_evidence
     }
 
+    /// Whether the kubelet is about to evict pods for the runtime's disk.
+    pub fn is_runtime_disk_near_eviction(&self) -> bool {
+        let space = self
+            .runtime_evidence()
+            .folder()
+            .and_then(|folder| disk::space(folder).ok());
+        space.is_none_or(|space| self.inner.disk.reserve.is_near_eviction(space))
+    }
+
     /// Reads the content from the runtime's file at `path` from now on. If the store has a copy, it hashes the file first, and
     /// then removes the copy. Blocks.
     pub fn take_from_runtime(

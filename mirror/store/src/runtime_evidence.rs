@@ -43,7 +43,7 @@ pub enum SharingObstacle {
     )]
     NoFolder,
     #[error(
-        "only nodes that pull at the same time share layers, because containerd discards them (discard_unpacked_layers) or its folder cannot be read"
+        "later pulls may not find this node's layers, because containerd has removed layers soon after their pull (as with discard_unpacked_layers), or its folder cannot be read"
     )]
     LayersNotKept,
     #[error(

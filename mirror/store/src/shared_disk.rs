@@ -27,7 +27,7 @@ const FREEING_TIME: Duration = Duration::from_millis(50);
 pub(super) struct SharedDisk {
     /// The directory of the first store.
     path: PathBuf,
-    reserve: DiskReserve,
+    pub(super) reserve: DiskReserve,
     stores: StoreGroup,
     admission: Mutex<()>,
     /// Locked before any ledger.

@@ -1,14 +1,17 @@
 //! Reads a layer from the file that containerd is writing, so that a window can offer the pieces that have left its memory.
 //!
 //! containerd opens `ingest/NAME/data` before it requests a layer, and `ingest/NAME/ref` ends with the layer's digest. It then
-//! moves the file to `blobs`. Nothing in the file is trusted: the caller checks each piece. The file is opened for each read,
-//! so that its blocks are free as soon as containerd removes it. Everything here blocks.
+//! moves the file to `blobs`. Nothing in the file is trusted: the caller checks each piece.
+//!
+//! With `discard_unpacked_layers`, containerd removes the file while other nodes may still read it. So the file stays open
+//! as long as its window, unless the disk comes near the kubelet's threshold. Everything here blocks.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _};
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use darner_proto::digest::Digest;
@@ -19,10 +22,7 @@ const MAX_INGESTS: usize = 4096;
 const MAX_REFERENCE: u64 = 4096;
 
 #[derive(Debug, Clone)]
-pub(crate) struct RuntimeIngest {
-    data: PathBuf,
-    committed: PathBuf,
-}
+pub(crate) struct RuntimeIngest(Arc<File>);
 
 impl RuntimeIngest {
     /// The newest readable file for `digest` in the runtime's content folder.
@@ -43,19 +43,21 @@ impl RuntimeIngest {
         let (_, newest) = ingests
             .filter_map(|entry| Some((written_at(&entry.path())?, entry.path())))
             .max()?;
-        Some(Self {
-            data: newest.join("data"),
-            committed: folder.join("blobs").join(name.replace(':', "/")),
-        })
+        Some(Self(Arc::new(open(&newest.join("data")).ok()?)))
     }
 
-    /// Appends as much of `bytes` as the runtime has written.
+    /// Whether only this node keeps the file's blocks in use.
+    pub(super) fn is_removed(&self) -> bool {
+        self.0.metadata().is_ok_and(|about| about.nlink() == 0)
+    }
+
+    /// Fills `buffer` with `bytes`, or leaves it empty if the runtime has not written them yet.
     pub(super) fn read(&self, bytes: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
-        let mut file = open(&self.data).or_else(|_| open(&self.committed))?;
-        file.seek(SeekFrom::Start(bytes.start))?;
-        file.take(bytes.end - bytes.start)
-            .read_to_end(buffer)
-            .map(drop)
+        if self.0.metadata()?.len() < bytes.end {
+            return Ok(());
+        }
+        buffer.resize((bytes.end - bytes.start) as usize, 0);
+        self.0.read_exact_at(buffer, bytes.start)
     }
 }
 

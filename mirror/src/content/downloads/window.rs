@@ -107,6 +107,16 @@ impl PieceWindow {
         self.content.lock().ingest.is_some()
     }
 
+    /// Closes the runtime's file if the runtime has removed it, and `is_needed` says that its blocks must be free.
+    pub(super) fn release_removed_file(&self, is_needed: impl FnOnce() -> bool) {
+        let ingest = self.content.lock().ingest.clone();
+        if let Some(ingest) = ingest.filter(|ingest| ingest.is_removed() && is_needed()) {
+            self.content.lock().ingest = None;
+            // Freeing the blocks of a large file takes a while.
+            tokio::task::spawn_blocking(move || drop(ingest));
+        }
+    }
+
     pub(super) async fn until_room_for(&self, index: u32) {
         // The sender is in `self`.
         let _ = self.end.subscribe().wait_for(|end| index < *end).await;
@@ -312,9 +322,9 @@ impl PieceWindow {
         let mut piece = buffers.take(length, self.progress.geometry.size()).await;
         let deadline = Instant::now() + WRITTEN_WITHIN;
         while Instant::now() < deadline {
-            let (ingest, rest) = (ingest.clone(), bytes.start + piece.len() as u64..bytes.end);
+            let (ingest, bytes) = (ingest.clone(), bytes.clone());
             let read = tokio::task::spawn_blocking(move || {
-                ingest.read(rest, piece.as_mut()).map(|()| piece)
+                ingest.read(bytes, piece.as_mut()).map(|()| piece)
             });
             piece = read.await.ok()?.ok()?;
             if piece.len() == length {

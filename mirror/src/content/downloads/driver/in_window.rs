@@ -87,6 +87,7 @@ pub(in super::super) async fn run_in_window(
     };
     drop(membership);
     pieces.close(ended.err());
+    pieces.release_removed_file(|| true);
 }
 
 impl DownloadDriver {
@@ -103,10 +104,20 @@ impl DownloadDriver {
             }
             driver.window.move_to(&extent);
             let shared = &self.context.shared;
+            let (store, mut wanted) = (&self.context.store, extent.clone());
+            if !self.state.has_readers() {
+                driver
+                    .window
+                    .release_removed_file(|| store.is_runtime_disk_near_eviction());
+                // The store offers the runtime's file from now on.
+                if store.size_of(&shared.digest).is_some() {
+                    wanted.wanted_length = 0;
+                }
+            }
             let length = driver
                 .memory
                 .lock()
-                .claim(WindowClaim::of(shared.geometry, &extent));
+                .claim(WindowClaim::of(shared.geometry, &wanted));
             driver.applied = Some((extent, now));
             if driver.length.replace(length) != Some(length) {
                 actions.extend(self.state.apply(now, DownloadEvent::WindowLength(length)));
@@ -117,10 +128,6 @@ impl DownloadDriver {
                     self.state
                         .apply(now, DownloadEvent::WindowBacked(is_backed)),
                 );
-            }
-            // The store offers the runtime's file from now on.
-            if !self.state.has_readers() && self.context.store.size_of(&shared.digest).is_some() {
-                actions.push(DownloadAction::Complete);
             }
         }
         actions

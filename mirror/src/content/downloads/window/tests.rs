@@ -55,7 +55,7 @@ fn the_client_gets_each_byte_once_and_a_failure_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_runtimes_file_is_used_until_a_piece_in_it_is_wrong_or_missing() {
+async fn the_runtimes_file_is_used_until_a_piece_in_it_is_wrong_or_its_blocks_are_needed() {
     let pieces = [0, 1, 2].map(|byte| Bytes::from(vec![byte; UNIT as usize]));
     let signer =
         PieceSigner::from_pkcs8("me".parse().unwrap(), &PieceSigner::generate().unwrap()).unwrap();
@@ -66,7 +66,7 @@ async fn the_runtimes_file_is_used_until_a_piece_in_it_is_wrong_or_missing() {
         pieces.iter().map(|it| piece_map::hash(it)).collect(),
     ));
     let buffers = Buffers::new(&MetricsRegistry::default());
-    for second in [&pieces[2][..], &pieces[1][..100]] {
+    for second in [&pieces[2][..], &pieces[1][..100], &pieces[1]] {
         let folder = tempfile::tempdir().unwrap();
         let (ingest, blobs) = (
             folder.path().join("ingest/1"),
@@ -97,6 +97,11 @@ async fn the_runtimes_file_is_used_until_a_piece_in_it_is_wrong_or_missing() {
         assert_eq!(window.piece(0, &buffers).await.unwrap(), pieces[0]);
         fs::rename(ingest.join("data"), blobs.join(digest().hex())).unwrap();
         assert_eq!(window.piece(0, &buffers).await.unwrap(), pieces[0]);
+        window.release_removed_file(|| true);
+        fs::remove_file(blobs.join(digest().hex())).unwrap();
+        window.release_removed_file(|| false);
+        assert_eq!(window.piece(0, &buffers).await.unwrap(), pieces[0]);
+        window.release_removed_file(|| second == pieces[1]);
         assert!(window.piece(1, &buffers).await.is_none() && !window.is_backed());
         assert_eq!(window.piece(2, &buffers).await.unwrap(), pieces[2]);
     }
