@@ -169,6 +169,7 @@ async fn the_map_is_there_as_soon_as_the_content_is() {
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
     let pieces = sample.geometry.pieces();
     sample.write(&partial, 0..pieces).await;
+    partial.verify().await.unwrap();
     partial.store_piece_map(&sample.runs);
     partial.commit().await.unwrap();
     // A copy of the files, as after a crash at this moment.
