@@ -589,10 +589,7 @@ impl ServedContent {
     fn held_pieces(&self, role: Role) -> (PieceSet, bool) {
         match self {
             Self::Stored(_) => (PieceSet::full(self.geometry().pieces()), role == Role::Seed),
-            Self::Running(place) => (
-                place.offered().0,
-                role == Role::Seed || place.progress().view().reads,
-            ),
+            Self::Running(place) => (place.offered().0, place.is_source(role)),
         }
     }
 }

@@ -290,7 +290,10 @@ impl DownloadState {
             .cursor
             .is_some_and(|cursor| STEPS * (window.end() - cursor) <= window.ahead());
         let client_waits = is_cramped && window.end() < window.wanted(self.core.geometry).end;
-        window.client_delay = if 2 * unread > window.ahead() {
+        // The node's other clients have its memory, which would hold up other nodes just as much.
+        let lacks_memory = 2 * window.length
+            < WindowPlan::first_length(self.core.geometry).min(window.pieces.len() as u32);
+        window.client_delay = if lacks_memory || 2 * unread > window.ahead() {
             (window.client_delay + passed).min(2 * SLOW_CLIENT)
         } else {
             window.client_delay.saturating_sub(passed)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_mirror_store::{Senders, StoreError};
 use darner_proto::hash_states::StateTable;
+use darner_proto::id::Role;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::position::DownloadPosition;
@@ -107,6 +108,16 @@ impl PiecePlace {
             }
             Self::Window(window) => window.offered(),
         }
+    }
+
+    /// Whether new pieces may go to one child first, or be announced in batches.
+    pub(crate) fn can_withhold(&self) -> bool {
+        !matches!(self, Self::Window(window) if window.is_cramped())
+    }
+
+    /// Whether pieces enter the swarm here, and are to be spread among the children.
+    pub(crate) fn is_source(&self, role: Role) -> bool {
+        self.can_withhold() && (role == Role::Seed || self.progress().view().reads)
     }
 
     pub(crate) fn runs_of(&self, pieces: &PieceSet) -> Vec<PieceRun> {

@@ -20,6 +20,8 @@ use super::ingest::RuntimeIngest;
 use super::shared::{DownloadProgress, SharedDownloadPhase};
 use super::{DownloadFailure, ServedFrom};
 
+/// A shorter window would stand still while one of its pieces is withheld from a child.
+const MIN_SPREAD_PIECES: u32 = 8;
 /// A piece that has left the memory may still be in the client's socket. Children wait longer than this for a piece.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -253,6 +255,10 @@ impl PieceWindow {
 
 // For children.
 impl PieceWindow {
+    pub(super) fn is_cramped(&self) -> bool {
+        self.content.lock().length < MIN_SPREAD_PIECES.min(self.progress.geometry.pieces())
+    }
+
     pub(super) fn offered(&self) -> (PieceSet, DownloadPosition) {
         let content = self.content.lock();
         let mut pieces = content.missing.complement();

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 use super::upload_queue::ContentFollower;
 use super::{PeerServerState, PieceRefusal, ProvedTask, child, complete_content};
-use crate::content::downloads::shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
+use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
 use crate::content::downloads::{OpenedContent, PiecePlace};
 use crate::content::names::{Asker, LookupAnswer};
 
@@ -160,7 +160,7 @@ async fn follow_or_start(
     let stream = AvailabilityStream {
         watch: serving
             .upload_queue
-            .watch(child.id, holding(serving, running.progress(), &held)),
+            .watch(child.id, holding(serving, &running, &held)),
         serving: serving.clone(),
         changes: running.progress().watch(),
         announced: PieceSet::empty(held.pieces()),
@@ -241,16 +241,12 @@ pub(super) fn parse_query(query: &str) -> Result<(u64, Repository), Invalid> {
     Ok((parse_size(query)?, repository))
 }
 
-fn holding<'a>(
-    serving: &PeerServerState,
-    shared: &DownloadProgress,
-    held: &'a PieceSet,
-) -> Holding<'a> {
+fn holding<'a>(serving: &PeerServerState, place: &PiecePlace, held: &'a PieceSet) -> Holding<'a> {
     Holding {
-        task: shared.digest,
-        geometry: shared.geometry,
+        task: place.progress().digest,
+        geometry: place.progress().geometry,
         held,
-        source: serving.role == Role::Seed || shared.view().reads,
+        source: place.is_source(serving.role),
     }
 }
 
@@ -335,8 +331,11 @@ impl AvailabilityStream {
         {
             return StreamUpdate::End;
         }
-        let holding = holding(&self.serving, self.place.progress(), &held);
+        let holding = holding(&self.serving, &self.place, &held);
         let (mut new, withheld) = self.watch.announceable(holding);
+        if !self.place.can_withhold() {
+            new = held;
+        }
         new.subtract(&self.announced);
         let was_slow = std::mem::replace(&mut self.told_of_slow_client, position.has_slow_client);
         if new.is_empty() && was_slow == position.has_slow_client && !self.are_states_due() {

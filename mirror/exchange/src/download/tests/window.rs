@@ -236,3 +236,13 @@ fn a_member_that_is_left_behind_reports_that_and_later_reads_without_a_lease() {
     });
     assert!(matches!(reads_at, Some(5..=7)), "{reads_at:?}");
 }
+
+#[test]
+fn a_window_that_stays_short_of_memory_counts_as_slow() {
+    for (length, is_slow) in [(WINDOW, false), (WindowPlan::MIN_LENGTH, true)] {
+        let mut download = member(false);
+        download.apply(at(0), DownloadEvent::WindowLength(length));
+        download.apply(at(500), DownloadEvent::Tick);
+        assert_eq!(download.window().unwrap().position.has_slow_client, is_slow);
+    }
+}
