@@ -94,10 +94,18 @@ async fn check_reveals_nothing(held: &TestImage, strangers: &[TestClient]) -> Re
                     format!("test/never-heard-of/{unknown_path}"),
                 ];
                 checks.push(async move {
-                    let responses = paths
-                        .iter()
-                        .map(|path| full_response(stranger, &method, path));
-                    let responses = try_join_all(responses).await?;
+                    let ask = || {
+                        try_join_all(
+                            paths
+                                .iter()
+                                .map(|path| full_response(stranger, &method, path)),
+                        )
+                    };
+                    let mut responses = ask().await?;
+                    // The challenges that follow a runtime's `HEAD` end after ten seconds, perhaps between two of these requests.
+                    if responses[0].starts_with("401 ") != responses[1].starts_with("401 ") {
+                        responses = ask().await?;
+                    }
                     // A client without a password gets a challenge, as from the registry.
                     let is_refused = ["503 ", "404 ", "401 "]
                         .iter()

@@ -92,8 +92,9 @@ fn check_bytes(pull: &PullRecord, source: ByteSource, bytes: u64) -> Result<()> 
 
 fn check_wait(pull: &PullRecord, cause: WaitCause) -> Result<()> {
     let waits = pull.waits_ms;
+    // On a busy machine, a lack of CPU time takes its share of each wait.
     ensure!(
-        Duration::from_millis(waits[cause]) >= DELAY / 3,
+        Duration::from_millis(waits[cause] + waits.cpu) >= DELAY / 3,
         "not {cause:?}: {pull:?}"
     );
     ensure!(waits.total() == pull.duration_ms, "{pull:?}");

@@ -71,8 +71,9 @@ fn a_private_rollout_costs_one_more_read_of_each_layer_and_a_check_for_each_node
             let through = mirrors.map(|one| pull(SimulatedRuntime::through(one, &registry, ALICE)));
             let through = requests_of(&registry, try_join_all(through)).await?;
             let what = format!("a rollout with {style:?}");
-            // The seed needs a challenge and a token to learn that the repository is private.
-            check_cost(&what, &through, &direct, LAYERS + MIRRORS + 2)?;
+            // The seed learns that the repository is private with a challenge, and with a token and a refusal for each
+            // mirror whose look-up comes too late to join another.
+            check_cost(&what, &through, &direct, LAYERS + 1 + 2 * MIRRORS)?;
         }
         Ok(())
     });
