@@ -451,6 +451,7 @@ mod tests {
 
     fn frame(size: u64, complete: bool) -> Availability {
         Availability {
+            position: None,
             states: Vec::new(),
             size,
             available: vec![0..1],
