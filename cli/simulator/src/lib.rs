@@ -53,6 +53,7 @@ pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
         + scenario.join
         + stalls
         + plan.time_of_slow_zone()
+        + plan.time_of_slow_clients()
         + Duration::from_secs_f64(plan.bound() * TIMEOUT_FACTOR);
     let began = Instant::now();
     let (mut world, pulls_start) = World::new(plan).map_err(|invalid| invalid.to_string())?;

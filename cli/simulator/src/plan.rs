@@ -114,6 +114,19 @@ impl SimPlan {
         routes.chain(self.seed_limit).min()
     }
 
+    /// How long the slowest client takes to read its image.
+    pub(crate) fn time_of_slow_clients(&self) -> Duration {
+        let rates = self.faults.iter().filter_map(|fault| match fault {
+            SimFault::SlowClients(_, rate) => Some(*rate),
+            _ => None,
+        });
+        Duration::from_secs(
+            rates
+                .min()
+                .map_or(0, |rate| self.image_bytes().div_ceil(rate)),
+        )
+    }
+
     /// The least time in seconds that any scheme needs, with the capacity that the faults leave:
     /// every byte leaves upstream once, passes each host's downlink, and is uploaded once for each
     /// host that takes it. Liars download but upload nothing valid; hosts that die or leave are counted
