@@ -13,7 +13,7 @@ pub struct DownloadPosition {
     pub first_missing: u32,
     /// The first piece that the node has no room for yet.
     pub end: u32,
-    /// The window mostly waits for its client.
+    /// The window mostly waits for its client, or for memory that other clients hold.
     pub has_slow_client: bool,
 }
 

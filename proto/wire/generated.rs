@@ -63,7 +63,7 @@ pub struct DownloadPosition {
     /// The first piece that it has no room for yet.
     #[prost(uint32, tag = "4")]
     pub end: u32,
-    /// The window mostly waits for its client.
+    /// The window mostly waits for its client, or for memory that other clients hold.
     #[prost(bool, tag = "5")]
     pub slow_client: bool,
 }

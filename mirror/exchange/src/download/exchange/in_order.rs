@@ -2,7 +2,10 @@
 //!
 //! A download into a file gains from every parent, however slow. In a window, one late piece holds up all other parents. So a
 //! parent that *lags* behind the fastest is asked only for pieces that no other can send, and later gets another trial.
-//! The others take turns.
+//! The other parents take turns.
+//!
+//! A *partner* is a parent that fetches the same pieces at the same time. A window with partners requests pieces out of
+//! order, so that they have different ones to exchange.
 
 use std::time::Duration;
 
