@@ -7,7 +7,7 @@ if ! darner teardown; then
     exit 1
 fi
 if [ -d /run/systemd/system ]; then
-    systemctl stop 'darner@*' 'darner-unpacker@*'
+    systemctl stop 'darner@*' 'darner-unpacker@*' 'darner-fast-unpack*'
     systemctl disable darner@.service darner-unpacker@.service
 fi
 # Otherwise the manager would report this node as down.

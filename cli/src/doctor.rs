@@ -26,7 +26,10 @@ use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, node_status};
-use darner_setup::{Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_host, check_node};
+use darner_setup::{
+    Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_host, check_node,
+    suggest_fast_unpack,
+};
 
 mod machine;
 mod mirror;
@@ -149,9 +152,20 @@ impl Doctor {
                 let description = found.description.as_ref();
                 let is_asked = description.is_some_and(|it| it.runtime_idle_seconds.is_some());
                 findings.extend(check_node(root, &node, &mirror, is_asked));
+                findings.extend(
+                    suggest_fast_unpack(
+                        &HostRoot::new(root.clone()),
+                        "set fastUnpack.enabled in the Helm chart",
+                    )
+                    .filter(|_| !settings.has_fast_unpack),
+                );
             }
             _ => {
                 findings.extend(check_host(&host, &options, settings.intercepting_proxy));
+                findings.extend(
+                    suggest_fast_unpack(&host, "add --fast-unpack to your `darner setup` command")
+                        .filter(|_| !settings.has_fast_unpack),
+                );
                 findings.extend(tls::run_checks(&host, settings, &mirror, is_up).await);
             }
         }

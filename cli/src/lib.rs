@@ -19,6 +19,7 @@ mod controller;
 mod created;
 mod demo;
 mod doctor;
+mod fast_unpack;
 mod flags;
 mod get;
 mod grammar;
@@ -38,6 +39,7 @@ mod scheduler;
 mod service;
 mod setup;
 mod simulate;
+mod socket_service;
 mod transfer;
 mod unpacker;
 mod up;
@@ -103,6 +105,9 @@ enum DarnerCommand {
     /// Have this host's container runtime pull for `darner preheat --unpack`
     #[command(hide = true)]
     Unpacker(unpacker::UnpackerArgs),
+    /// Unpack layers for containerd while they download; the chart or `darner setup --fast-unpack` starts this
+    #[command(hide = true)]
+    FastUnpack(fast_unpack::FastUnpackArgs),
     /// Find out why pulls on this host fail or bypass the mirror
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
@@ -167,6 +172,12 @@ pub fn main() -> ExitCode {
     // Memory holds clients' credentials: disable core dumps, and let only root attach.
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     raise_file_limit();
+    if let DarnerCommand::FastUnpack(_) = command
+        && let Err(error) = fast_unpack::leave_network()
+    {
+        run::say(format_args!("error: {error:#}"));
+        return ExitCode::FAILURE;
+    }
     // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
@@ -217,6 +228,7 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Simulate(args) => simulate::run(&args),
             DarnerCommand::Doctor(args) => doctor::run(*args).await,
             DarnerCommand::Unpacker(args) => unpacker::run(args).await,
+            DarnerCommand::FastUnpack(args) => fast_unpack::run(args).await,
             DarnerCommand::Setup(args) => setup::setup(*args).await,
             DarnerCommand::Teardown(args) => setup::teardown(&args),
         }

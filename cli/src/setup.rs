@@ -66,6 +66,10 @@ pub(crate) struct SetupArgs {
     /// Images can then no longer be exported from containerd
     #[arg(long)]
     discard_unpacked_layers: bool,
+    /// Start pods sooner: add a systemd service that unpacks layers for containerd while they download. It runs
+    /// as root, and acts on pulls by Kubernetes and crictl
+    #[arg(long)]
+    fast_unpack: bool,
     /// Do not make the mirror's systemd service read the layers that the runtime keeps
     #[arg(long)]
     no_runtime_content: bool,
@@ -139,6 +143,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         upstreams: Vec::new(),
         discard_unpacked_layers: args.discard_unpacked_layers,
         runtime_content: !args.no_runtime_content,
+        fast_unpack: args.fast_unpack,
     };
     let probe = match (args.probe, args.no_proof) {
         (_, true) => None,

@@ -10,6 +10,7 @@
 pub(crate) mod accounting;
 pub(crate) mod clients;
 pub mod diagnosis;
+pub(crate) mod fast_unpack;
 pub mod files;
 pub(crate) mod imports;
 pub(crate) mod models;

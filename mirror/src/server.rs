@@ -274,6 +274,7 @@ impl MirrorServer {
                 content: &content,
                 files: &files,
                 imports: &import_service,
+                health,
             },
             &parts,
             &scanner,

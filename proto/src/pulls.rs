@@ -158,6 +158,21 @@ pub struct PullRecord {
     pub layers: Vec<PulledLayer>,
     /// How many more layers were requested.
     pub layers_left_off: u64,
+    /// Missing unless fast unpacking is on, and the client requested an image's config.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_unpack: Option<FastUnpack>,
+}
+
+/// What Darner has unpacked for containerd during a pull.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct FastUnpack {
+    /// Number of layers, without those that the node had already.
+    pub layers: u64,
+    /// The time for downloading and unpacking them.
+    pub duration_ms: u64,
+    /// Why the other layers were left to containerd; empty if none was.
+    pub reason: String,
 }
 
 /// A blob of an image, or a file of a model, in the timeline of a pull.

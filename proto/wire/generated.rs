@@ -3679,6 +3679,17 @@ pub struct PullRecord {
     pub layers: ::prost::alloc::vec::Vec<PulledLayer>,
     #[prost(uint64, tag = "18")]
     pub layers_left_off: u64,
+    #[prost(message, optional, tag = "19")]
+    pub fast_unpack: ::core::option::Option<FastUnpack>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FastUnpack {
+    #[prost(uint64, tag = "1")]
+    pub layers: u64,
+    #[prost(uint64, tag = "2")]
+    pub duration_ms: u64,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PulledLayer {

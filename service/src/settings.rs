@@ -506,6 +506,9 @@ pub struct RuntimesSettings {
     /// Socket of `darner unpacker`, which has the runtime pull for `darner preheat --unpack`. Default:
     /// `"/run/darner-unpacker/socket"`.
     pub unpacker: PathBuf,
+    /// Socket of `darner fast-unpack`, which unpacks layers for containerd while they download. The chart's
+    /// `fastUnpack.enabled` and `darner setup --fast-unpack` set it. Default: none.
+    pub fast_unpack: Option<PathBuf>,
 }
 
 /// `[store]`

@@ -14,6 +14,12 @@ pub(crate) const MOVED_CONFIGS: [&str; 2] = [
     "/var/lib/rancher/rke2/agent/etc/containerd/config.toml",
 ];
 
+/// The config file of the containerd that the node's kubelet uses.
+pub(crate) fn node_config(node: &HostRoot) -> &'static Path {
+    let moved = MOVED_CONFIGS.into_iter().find(|path| node.exists(path));
+    Path::new(moved.unwrap_or(CONFIG))
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct CertsDirArgs {
     /// containerd's directory of host files
@@ -39,8 +45,7 @@ impl CertsDirArgs {
     pub(crate) fn found_directory(&self) -> Option<PathBuf> {
         self.find_certs_dir.then(|| {
             let node = self.node();
-            let moved = MOVED_CONFIGS.into_iter().find(|path| node.exists(path));
-            let config = Path::new(moved.unwrap_or(CONFIG));
+            let config = node_config(&node);
             let mut named = config_path(&node, config).into_iter().map(|root| root.path);
             named
                 .find(|path| path.parent() == config.parent())

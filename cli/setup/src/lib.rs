@@ -9,7 +9,7 @@
 //! ```text
 //! session   one run on a host: recover, plan, apply, probe, then commit or roll back
 //!  |--> runtimes   finds runtimes and decides which files each needs
-//!  |--> service    lets the mirror's service read the runtime's layers
+//!  |--> service    lets the mirror's service read the runtime's layers; fast_unpack adds a service beside it
 //!  |--> plan       compares these files with the host: which have to change
 //!  |     '--> edit      changes the text of one file
 //!  |--> apply      makes the changes under a journal, with which they can be undone
@@ -35,6 +35,7 @@ mod checks;
 mod discard;
 mod edit;
 mod error;
+mod fast_unpack;
 mod file_kind;
 mod host;
 mod hosts_file;
@@ -59,7 +60,7 @@ mod tests;
 mod trust_store;
 
 pub use bypass::{NodeBypass, why_host_bypasses, why_node_bypasses};
-pub use checks::{Finding, Level, RuntimeTls, check_host, check_node};
+pub use checks::{Finding, Level, RuntimeTls, check_host, check_node, suggest_fast_unpack};
 pub use error::{NodeError, SetupError};
 pub use host::HostRoot;
 pub use node::{NodeCommand, mirror_url};
@@ -69,5 +70,6 @@ pub use platform::advice_for_node;
 pub use probe::{ProbeFailure, ProbeReport};
 pub use report::SetupReport;
 pub use runtimes::containerd::authorities::ContainerdAuthorities;
+pub use runtimes::containerd::pull_settings::ContainerdPullSettings;
 pub use runtimes::{FoundRuntime, RuntimeChoice, RuntimeFamily};
 pub use session::SetupRun;

@@ -21,6 +21,8 @@ pub struct SetupOptions {
     pub discard_unpacked_layers: bool,
     /// Whether the mirror's service is to read the runtime's layers.
     pub runtime_content: bool,
+    /// Whether `darner fast-unpack` is to run beside that service.
+    pub fast_unpack: bool,
     /// Where the mirror reads its registries; empty if it has not said so.
     pub upstreams: Vec<MirrorUpstream>,
 }

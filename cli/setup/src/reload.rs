@@ -9,6 +9,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::apply::{ApplyError, HostEditor};
+use crate::fast_unpack;
 use crate::host::HostRoot;
 use crate::plan::CA_FILE;
 use crate::report::SetupReport;
@@ -42,6 +43,11 @@ impl ReloadMethod {
             Self::Restart("systemctl restart rke2-server, or rke2-agent on an agent")
         } else if path.starts_with("/etc/rancher") {
             Self::Restart("systemctl restart k3s, or k3s-agent on an agent")
+        } else if path == Path::new(fast_unpack::UNIT) || path.ends_with(fast_unpack::DROP_IN) {
+            // The mirror starts it again if it is still wanted.
+            Self::Restart(
+                "systemctl daemon-reload && systemctl stop 'darner-fast-unpack*' && systemctl try-restart 'darner@*'",
+            )
         } else if path.ends_with(service::DROP_IN) {
             Self::Restart("systemctl daemon-reload && systemctl try-restart 'darner@*'")
         } else if path.ends_with(containerd::HOSTS_FILE) {

@@ -20,7 +20,7 @@ const UNITS: [&str; 3] = [
     "/usr/lib/systemd/system/darner@.service",
 ];
 /// The roles with a store.
-const ROLES: [&str; 2] = ["mirror", "up"];
+pub(crate) const ROLES: [&str; 2] = ["mirror", "up"];
 const CONTENT: &str = "io.containerd.content.v1.content";
 const METADATA: &str = "io.containerd.metadata.v1.bolt/meta.db";
 /// Where the unit shows the content to the process.
@@ -28,10 +28,13 @@ const MOUNT: &str = "/run/containerd-content";
 const DEFAULT_ROOT: &str = "/var/lib/containerd";
 const DEFAULT_DATA_DIR: &str = "/var/lib/darner";
 
+pub(crate) fn has_unit(host: &HostRoot) -> bool {
+    UNITS.iter().any(|unit| host.exists(unit))
+}
+
 /// The drop-ins that the services of this host need.
 pub(crate) fn drop_ins(host: &HostRoot) -> Vec<TargetFile> {
-    let has_unit = UNITS.iter().any(|unit| host.exists(unit));
-    let Some(root) = containerd_root(host).filter(|_| has_unit) else {
+    let Some(root) = containerd_root(host).filter(|_| has_unit(host)) else {
         return Vec::new();
     };
     let drop_ins = ROLES.iter().filter_map(|role| drop_in(host, role, &root));

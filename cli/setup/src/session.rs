@@ -8,6 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::apply::HostEditor;
 use crate::authority;
 use crate::error::SetupError;
+use crate::fast_unpack;
 use crate::file_kind::FileKind;
 use crate::host::HostRoot;
 use crate::journal::JournalDirectory;
@@ -200,13 +201,14 @@ pub(crate) fn plan_setup(
     if report.has_none() {
         return Err(absent(runtimes));
     }
-    let drop_ins = service::drop_ins(view.host);
-    let drop_ins = if options.runtime_content {
-        &drop_ins[..]
-    } else {
-        &[]
-    };
-    plan.extend(service::plan(view, drop_ins, report));
+    let mut files = Vec::new();
+    if options.runtime_content {
+        files.extend(service::drop_ins(view.host));
+    }
+    if options.fast_unpack {
+        files.extend(fast_unpack::files(view.host, report));
+    }
+    plan.extend(service::plan(view, &files, report));
     Ok(plan)
 }
 

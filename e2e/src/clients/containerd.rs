@@ -346,6 +346,10 @@ impl Containerd {
         Ok(())
     }
 
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
     /// Its data directory.
     pub fn root(&self) -> &Path {
         &self.root

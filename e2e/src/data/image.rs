@@ -248,6 +248,11 @@ impl<'a> ImageMaker<'a> {
         };
         let put_layer = |layer: &GeneratedLayer| match layer.bytes[..] {
             [0x1f, 0x8b, ..] => self.put(gzip_type, BLOB, &layer.bytes),
+            [0x28, 0xb5, ..] => self.put(
+                "application/vnd.oci.image.layer.v1.tar+zstd",
+                BLOB,
+                &layer.bytes,
+            ),
             _ => self.put("application/vnd.oci.image.layer.v1.tar", BLOB, &layer.bytes),
         };
         let mut blobs: Vec<_> = layers.iter().map(put_layer).collect();

@@ -1,5 +1,6 @@
 //! What Darner changes on a host, and how its runtimes pull afterwards.
 
+mod fast_unpack;
 mod host_files;
 mod nodes;
 mod setup;

@@ -13,8 +13,8 @@ use darner_e2e::machine;
 const LAYERS: [&str; 5] = ["server", "control", "frontends", "content", "relay"];
 
 /// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
-/// by the two that route, and by the models for what only the hub can answer.
-const FRONT_ENDS: [(&str, &[&str]); 12] = [
+/// by the two that route, by fast unpacking, and by the models for what only the hub can answer.
+const FRONT_ENDS: [(&str, &[&str]); 13] = [
     (
         "clients",
         &[
@@ -24,8 +24,10 @@ const FRONT_ENDS: [(&str, &[&str]); 12] = [
             "records",
             "imports",
             "diagnosis",
+            "fast_unpack",
         ],
     ),
+    ("fast_unpack", &["registry"]),
     // Only for their refusals and the operator's token.
     ("imports", &["files", "records"]),
     ("diagnosis", &["files", "records"]),
@@ -77,6 +79,7 @@ const OWNERS: [(&str, &[&str]); 8] = [
             "manager/src/rpc",
             "manager/src/server",
             "manager/src/swarms",
+            "cli/unpack/src/containerd",
         ],
     ),
     ("foca", &["service/src/gossip"]),

@@ -51,6 +51,7 @@ pub(crate) fn record(id: u64, repository: &str) -> PullRecord {
         waits_ms: WaitTimes::of(WaitCause::Registry, 4000),
         layers: (0..8).map(layer).collect(),
         layers_left_off: 0,
+        fast_unpack: None,
     }
 }
 

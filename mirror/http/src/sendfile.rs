@@ -75,6 +75,11 @@ impl BodyOutlet {
         Self::new(BodyOutletKind::Copied(pool))
     }
 
+    /// For a response that this process reads itself.
+    pub fn in_process() -> Self {
+        Self::of_bytes(BufferPool::default())
+    }
+
     fn new(kind: BodyOutletKind) -> Self {
         Self {
             kind,

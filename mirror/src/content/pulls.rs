@@ -13,6 +13,7 @@ mod metrics;
 mod request;
 mod starvation;
 mod totals;
+mod unpack;
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -30,6 +31,7 @@ use darner_service::clock::now_ms;
 use darner_service::directory::pulls::PullsSource;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::thread_times::ThreadSampler;
 use parking_lot::Mutex;
 
 pub(crate) use crate::content::downloads::waits::Bottleneck;
@@ -41,8 +43,9 @@ pub(crate) use meter::{MeteredDownload, PreheatedContent};
 use metrics::PullMetrics;
 use request::OpenRequest;
 pub(crate) use request::{PullClient, PullRequest};
-use starvation::{CpuStarvation, ThreadSampler};
+use starvation::CpuStarvation;
 use totals::NodeTotals;
+pub(crate) use unpack::RecordedUnpack;
 
 /// The name in the log filter.
 const LOG_TARGET: &str = "pull";
@@ -236,7 +239,7 @@ impl PullsSource for PullRecorder {
 
 fn log(record: &PullRecord) {
     let any = |bytes: u64| (bytes > 0).then_some(bytes);
-    let bytes = record.bytes;
+    let (bytes, unpack) = (record.bytes, record.fast_unpack.as_ref());
     tracing::info!(
         target: LOG_TARGET,
         image = record.name(),
@@ -249,6 +252,8 @@ fn log(record: &PullRecord) {
         from_seed_other_zone = any(bytes.seed_other_zone),
         from_registry = any(bytes.registry),
         saved_by_patch = any(bytes.patch),
+        unpacked_layers = unpack.map(|it| it.layers),
+        left_to_containerd = unpack.map(|it| it.reason.as_str()).filter(|it| !it.is_empty()),
         problem = record.problem.map(|problem| problem.as_str()),
         detail = Some(record.detail.as_str()).filter(|detail| !detail.is_empty()),
         remedy = (record.outcome == PullOutcome::Bypassed).then_some("see darner pulls bypassed"),

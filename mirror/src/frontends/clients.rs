@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use crate::content::downloads::PartedFetches;
 use crate::frontends::accounting::{BUSY, RequestAccounting};
 use crate::frontends::diagnosis::{self, DiagnosisFront};
+use crate::frontends::fast_unpack::{FastUnpackFront, asks_for_config};
 use crate::frontends::files::{FileFront, FileRefusal, local};
 use crate::frontends::imports::{self, ImportsFront};
 use crate::frontends::models::{self, ModelsFront};
@@ -42,6 +43,7 @@ pub(crate) struct ClientListener<Routes> {
 #[derive(Debug)]
 pub(crate) struct AllRoutes {
     pub(crate) registry: Arc<RegistryFront>,
+    pub(crate) fast_unpack: Option<Arc<FastUnpackFront>>,
     pub(crate) models: Arc<ModelsFront>,
     pub(crate) files: FileFront,
     pub(crate) diagnosis: DiagnosisFront,
@@ -144,7 +146,12 @@ impl Front for AllRoutes {
                     let (parts, body) = request.into_parts();
                     Box::pin(self.imports.serve(parts, Body::new(body))).await
                 }
-                _ => self.registry.serve(request.map(Body::new), &outlet).await,
+                _ => match &self.fast_unpack {
+                    Some(front) if asks_for_config(&request) => {
+                        front.clone().serve_config(request.into_parts().0).await
+                    }
+                    _ => self.registry.serve(request.map(Body::new), &outlet).await,
+                },
             }
         })
     }

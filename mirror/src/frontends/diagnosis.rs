@@ -63,6 +63,8 @@ pub struct HostSettings {
     pub admin: SocketAddr,
     pub advertise: Option<String>,
     pub has_tls: bool,
+    #[serde(default)]
+    pub has_fast_unpack: bool,
     pub host_root: Option<PathBuf>,
     /// The forward proxy, if it intercepts HTTPS.
     pub intercepting_proxy: Option<SocketAddr>,
@@ -86,6 +88,7 @@ impl HostSettings {
             listeners: listeners.map(|(name, at)| (name.to_owned(), at)).collect(),
             admin: settings.admin.listen,
             advertise: settings.pieces.advertise.clone(),
+            has_fast_unpack: settings.runtimes.fast_unpack.is_some(),
             has_tls: settings.registry.tls,
             host_root: settings.runtimes.host_root.as_ref().map(absolute),
             intercepting_proxy: proxy.listen.filter(|_| proxy.authority.is_some()),

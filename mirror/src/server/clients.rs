@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use darner_mirror_http::ListenMetrics;
 use darner_service::config::ProcessCommand;
+use darner_service::health::ProcessHealth;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
@@ -18,6 +19,7 @@ use crate::content::service::{ContentService, FileService, ImportService};
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
 use crate::frontends::diagnosis::{DiagnosisFront, HostSettings};
+use crate::frontends::fast_unpack::FastUnpackFront;
 use crate::frontends::files::FileFront;
 use crate::frontends::imports::ImportsFront;
 use crate::frontends::models::ModelsFront;
@@ -43,6 +45,7 @@ pub(super) struct ClientServices<'a> {
     pub(super) content: &'a ContentService,
     pub(super) files: &'a FileService,
     pub(super) imports: &'a ImportService,
+    pub(super) health: &'a ProcessHealth,
 }
 
 impl ClientListeners {
@@ -84,8 +87,18 @@ impl ClientListeners {
             is_plain,
         ));
         let token = OperatorToken::write(&settings.data_dir);
+        let fast_unpack = settings.runtimes.fast_unpack.clone().map(|socket| {
+            FastUnpackFront::start(
+                socket,
+                images.clone(),
+                content.pulls().clone(),
+                services.health,
+                shutdown,
+            )
+        });
         let routes = AllRoutes {
             registry: images.clone(),
+            fast_unpack,
             models: models.clone(),
             files: files.clone(),
             diagnosis: DiagnosisFront::new(

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use super::{
-    DiskItem, DiskItemKind, DiskUsage, HOUR_MS, MAX_DISK_ITEMS, MAX_LAYERS, MAX_RECORDS,
-    MAX_TOTALS, ProblemTotal, PullId, PullKind, PullOutcome, PullProblem, PullRecord, PulledLayer,
-    PullsReport, TrafficTotal, bounded_text,
+    DiskItem, DiskItemKind, DiskUsage, FastUnpack, HOUR_MS, MAX_DISK_ITEMS, MAX_LAYERS,
+    MAX_RECORDS, MAX_TOTALS, ProblemTotal, PullId, PullKind, PullOutcome, PullProblem, PullRecord,
+    PulledLayer, PullsReport, TrafficTotal, bounded_text,
 };
 use crate::digest::Digest;
 use crate::invalid::Invalid;
@@ -111,6 +111,11 @@ impl From<&PullRecord> for wire::PullRecord {
             waits: record.waits_ms.into(),
             layers: encoded(&record.layers),
             layers_left_off: record.layers_left_off,
+            fast_unpack: record.fast_unpack.clone().map(|it| wire::FastUnpack {
+                layers: it.layers,
+                duration_ms: it.duration_ms,
+                reason: it.reason,
+            }),
         }
     }
 }
@@ -140,6 +145,11 @@ impl TryFrom<wire::PullRecord> for PullRecord {
             waits_ms: record.waits.into(),
             layers: valid(record.layers, MAX_LAYERS),
             layers_left_off: record.layers_left_off.min(MAX_NUMBER),
+            fast_unpack: record.fast_unpack.map(|it| FastUnpack {
+                layers: it.layers.min(MAX_NUMBER),
+                duration_ms: it.duration_ms.min(MAX_NUMBER),
+                reason: bounded_text(&it.reason),
+            }),
         })
     }
 }

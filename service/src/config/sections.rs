@@ -307,10 +307,12 @@ fn pod_api(sources: &Sources) -> Option<String> {
 fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
     let host_root = section.read("host_root", parse::path);
     let unpacker = section.read("unpacker", parse::path);
+    let fast_unpack = section.read("fast_unpack", parse::path);
     section.close();
     RuntimesSettings {
         host_root,
         unpacker: unpacker.unwrap_or_else(|| crate::unpacker::SOCKET.into()),
+        fast_unpack,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Says what this host's containerd could gain when it unpacks layers.
 
 use super::finding::Finding;
+use crate::ContainerdPullSettings;
 use crate::host::{HostRoot, ProgramVersion};
 
 const CHECK: &str = "unpacking";
@@ -8,6 +9,16 @@ const CHECK: &str = "unpacking";
 pub(super) fn run_checks(host: &HostRoot) -> Vec<Finding> {
     let version = host.version("containerd");
     version.map_or_else(Vec::new, |version| possible_gains(host, version))
+}
+
+/// A note if containerd's config file allows fast unpacking. `fix` says how to turn it on.
+pub fn suggest_fast_unpack(host: &HostRoot, fix: &str) -> Option<Finding> {
+    let settings = ContainerdPullSettings::read(host, None);
+    let found = "would start pods of large images in about half the time with fast unpacking";
+    (settings.looks_suitable && settings.download_slots > 1).then(|| {
+        Finding::note(CHECK, "containerd", found)
+            .fix(format!("{fix}; see docs/how-to/fast-unpack.md"))
+    })
 }
 
 fn possible_gains(host: &HostRoot, version: ProgramVersion) -> Vec<Finding> {

@@ -25,6 +25,7 @@ mod dump;
 pub(crate) mod host_directories;
 pub(crate) mod host_files;
 pub(crate) mod host_list;
+pub(crate) mod pull_settings;
 mod settings;
 
 /// The runtime's name in the journal and in JSON output.

@@ -1,4 +1,4 @@
-//! One copy of each layer: the drop-in of the mirror's service.
+//! The drop-ins of the mirror's service.
 
 use super::fixtures::WITH_HOSTS;
 use super::*;
@@ -72,5 +72,29 @@ async fn no_drop_in_is_written_where_none_is_needed_or_wanted() {
         };
         sandbox.set_up(&options).await.unwrap();
         assert!(!sandbox.path(DROP_IN).exists(), "{settings}");
+    }
+}
+
+#[tokio::test]
+async fn the_service_for_fast_unpacking_comes_and_goes_with_its_flag() {
+    let sandbox = host(EXAMPLE, "/var/lib/containerd");
+    let drop_in = "/etc/systemd/system/darner@mirror.service.d/50-fast-unpack.conf";
+    for fast_unpack in [true, false] {
+        let report = sandbox
+            .set_up(&SetupOptions {
+                fast_unpack,
+                ..options(&[])
+            })
+            .await
+            .unwrap()
+            .to_string();
+        assert!(
+            report.contains("try-restart 'darner@*'") && !report.contains("restart containerd"),
+            "{report}"
+        );
+        assert_eq!(
+            [crate::fast_unpack::UNIT, drop_in].map(|it| sandbox.path(it).exists()),
+            [fast_unpack; 2]
+        );
     }
 }

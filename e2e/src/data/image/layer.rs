@@ -38,6 +38,14 @@ impl GeneratedLayer {
         }
     }
 
+    /// `bytes` are the archive in gzip or zstd.
+    pub fn compressed(archive: &[u8], bytes: Vec<u8>) -> Self {
+        Self {
+            id: Digest::sha256(archive),
+            bytes: bytes.into(),
+        }
+    }
+
     /// An uncompressed archive with one file of random bytes, which depend on both arguments.
     pub fn file(name: &str, length: usize) -> Self {
         let name = format!("{name}-{length}");

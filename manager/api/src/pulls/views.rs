@@ -5,7 +5,7 @@ use bytesize::ByteSize;
 use chrono::DateTime;
 use darner_proto::digest::Digest;
 use darner_proto::pulls::{
-    ByteSource, DiskUsage, PullOutcome, PullProblem, PullRecord, PulledLayer, WaitCause,
+    ByteSource, DiskUsage, FastUnpack, PullOutcome, PullProblem, PullRecord, PulledLayer, WaitCause,
 };
 use serde::{Deserialize, Serialize};
 
@@ -119,10 +119,29 @@ fn explanation(record: &PullRecord) -> String {
         format!("; {amount} came from {}", source_text(source))
     });
     format!(
-        "{start}{}{}.",
+        "{start}{}{}.{}",
         wait.unwrap_or_default(),
-        source.unwrap_or_default()
+        source.unwrap_or_default(),
+        record
+            .fast_unpack
+            .as_ref()
+            .map(unpack_text)
+            .unwrap_or_default()
     )
+}
+
+fn unpack_text(unpack: &FastUnpack) -> String {
+    let done = format!(
+        " Darner unpacked {} in {}",
+        count_text(unpack.layers, "layer"),
+        duration_text(unpack.duration_ms)
+    );
+    match (unpack.layers, unpack.reason.as_str()) {
+        (0, "") => String::new(),
+        (_, "") => format!("{done}."),
+        (0, reason) => format!(" Unpacking was left to containerd: {reason}."),
+        (_, reason) => format!("{done}, and left the rest to containerd: {reason}."),
+    }
 }
 
 impl DiskView {

@@ -16,7 +16,7 @@ use darner_proto::digest::Digest;
 use darner_proto::holdings::MAX_BLOBS;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::pulls::{
-    MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord, SourceBytes, WaitTimes,
+    FastUnpack, MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord, SourceBytes, WaitTimes,
 };
 
 use super::NamedWaits;
@@ -121,6 +121,18 @@ impl PullGrouping {
     pub(super) fn end(&mut self, now: u64, request: &RequestSummary) -> u64 {
         self.find(request.pull)
             .map_or(0, |pull| pull.end_request(now, request))
+    }
+
+    pub(super) fn begin_unpack(&mut self, pull: PullId) {
+        if let Some(pull) = self.find(pull) {
+            pull.begin_unpack();
+        }
+    }
+
+    pub(super) fn end_unpack(&mut self, now: u64, pull: PullId, outcome: FastUnpack) {
+        if let Some(pull) = self.find(pull) {
+            pull.end_unpack(now, outcome);
+        }
     }
 
     /// Forgets the oldest idle pull if there are too many, and returns it unless it had ended.

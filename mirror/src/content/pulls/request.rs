@@ -148,6 +148,10 @@ impl PullRecorder {
 }
 
 impl PullRequest {
+    pub(crate) fn pull_id(&self) -> PullId {
+        self.open.lock().summary.pull
+    }
+
     pub(crate) fn wait_for(&self, bottleneck: Bottleneck) {
         self.open
             .lock()

@@ -1,83 +1,14 @@
 //! Finds the times in which this process is starved of CPU time, by a CPU limit or by other processes.
-//!
-//! The kernel counts how long each thread has run, and how long it has waited on a run queue. That works with both
-//! versions of cgroups, and needs no permissions. Without those counters the process never counts as starved.
 
-use std::collections::{HashMap, VecDeque};
-use std::ffi::OsString;
-use std::fs;
+use std::collections::VecDeque;
+
+use darner_service::thread_times::ThreadTimes;
 
 /// Times are in microseconds.
 const SECOND: u64 = 1_000_000;
 /// The process is degraded while it has been starved for this long within [`HEALTH_PERIOD`].
 const DEGRADED_AFTER: u64 = 8 * SECOND;
 const HEALTH_PERIOD: u64 = 120 * SECOND;
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct ThreadTimes {
-    running: u64,
-    queued: u64,
-}
-
-impl ThreadTimes {
-    fn parse(schedstat: &str) -> Option<Self> {
-        let mut times = schedstat
-            .split(' ')
-            .map(|nanoseconds| Some(nanoseconds.parse::<u64>().ok()? / 1000));
-        Some(Self {
-            running: times.next()??,
-            queued: times.next()??,
-        })
-    }
-}
-
-/// Reads the kernel's counters.
-#[derive(Debug, Default)]
-pub(super) struct ThreadSampler {
-    threads: HashMap<OsString, ThreadTimes>,
-    process_ticks: Option<u64>,
-}
-
-impl ThreadSampler {
-    /// What all threads have added since the last call.
-    pub(super) fn sample(&mut self) -> ThreadTimes {
-        let (mut added, ticks) = (ThreadTimes::default(), process_ticks());
-        // An idle process reads one file, not one for each thread.
-        if std::mem::replace(&mut self.process_ticks, ticks) == ticks {
-            return added;
-        }
-        let earlier = std::mem::take(&mut self.threads);
-        for thread in fs::read_dir("/proc/self/task")
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let schedstat = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
-            let Some(times) = ThreadTimes::parse(&schedstat) else {
-                continue;
-            };
-            let before = earlier
-                .get(&thread.file_name())
-                .copied()
-                .unwrap_or_default();
-            added.running += times.running.saturating_sub(before.running);
-            added.queued += times.queued.saturating_sub(before.queued);
-            self.threads.insert(thread.file_name(), times);
-        }
-        added
-    }
-}
-
-/// The sum of `utime` and `stime`, which usually count hundredths of a second.
-fn process_ticks() -> Option<u64> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    let after_name = stat.rsplit_once(") ")?.1.split(' ');
-    after_name
-        .skip(11)
-        .take(2)
-        .map(|ticks| ticks.parse::<u64>().ok())
-        .sum()
-}
 
 #[derive(Debug, Default)]
 pub(super) struct CpuStarvation {
@@ -95,13 +26,13 @@ struct StarvedInterval {
 }
 
 impl CpuStarvation {
-    /// Judges the interval since the last sample. Threads also queue behind each other, and briefly after each wake-up. So it
-    /// counts only if they were queued for most of it, and for much longer than they ran.
-    pub(super) fn add_sample(&mut self, now: u64, ThreadTimes { running, queued }: ThreadTimes) {
+    /// Judges the interval since the last sample.
+    pub(super) fn add_sample(&mut self, now: u64, times: ThreadTimes) {
+        let ThreadTimes { running, queued } = times;
         let length = now.saturating_sub(std::mem::replace(&mut self.sampled_at, now));
         self.recent
             .retain(|interval| now < interval.end + HEALTH_PERIOD);
-        if queued > length / 4 * 3 && queued > 4 * running {
+        if times.is_starved(length) {
             self.total += queued.min(length);
             self.recent.push_back(StarvedInterval {
                 end: now,

@@ -41,12 +41,13 @@ pub(crate) fn problem_of(status: StatusCode, request: &HeaderMap) -> Option<Pull
     })
 }
 
-/// Measures the rest of the response.
-pub(crate) fn recorded(response: Response<Body>, pull: Option<PullRequest>) -> Response<Body> {
+/// Measures the rest of the response, and adds the pull's id to its extensions.
+pub(crate) fn recorded(mut response: Response<Body>, pull: Option<PullRequest>) -> Response<Body> {
     let Some(pull) = pull else {
         return response;
     };
     pull.answered();
+    response.extensions_mut().insert(pull.pull_id());
     if !response.status().is_success() {
         return response;
     }

@@ -436,7 +436,7 @@ pub(crate) fn redacted_config(text: &str) -> Option<String> {
                 true
             }
             Value::Boolean(_) | Value::Integer(_) => true,
-            _ => [edit::CONFIG_PATH, "imports", "type"].contains(&key),
+            _ => [edit::CONFIG_PATH, "imports", "snapshotter", "type"].contains(&key),
         });
     }
     let mut table = text.parse().ok()?;

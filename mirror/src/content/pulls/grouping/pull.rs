@@ -9,8 +9,8 @@ use std::sync::Arc;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::pulls::{
-    MAX_LAYERS, PullId, PullKind, PullOutcome, PullProblem, PullRecord, PulledLayer, SourceBytes,
-    WaitCause, WaitTimes, bounded_text,
+    FastUnpack, MAX_LAYERS, PullId, PullKind, PullOutcome, PullProblem, PullRecord, PulledLayer,
+    SourceBytes, WaitCause, WaitTimes, bounded_text,
 };
 
 use super::layer::{LayerRead, TrackedLayer};
@@ -64,6 +64,8 @@ pub(super) struct TrackedPull {
     /// The time that a request would have been given if it had been open from the start.
     share: u64,
     waits: NamedWaits,
+    is_unpacking: bool,
+    fast_unpack: Option<FastUnpack>,
     has_ended: bool,
     /// Outcome, bytes and waits at the previous end.
     counted: (PullOutcome, SourceBytes, WaitTimes),
@@ -91,6 +93,8 @@ impl TrackedPull {
             open: 0,
             share: 0,
             waits: NamedWaits::default(),
+            is_unpacking: false,
+            fast_unpack: None,
             has_ended: false,
             counted: (
                 PullOutcome::Running,
@@ -105,7 +109,7 @@ impl TrackedPull {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.open == 0
+        self.open == 0 && !self.is_unpacking
     }
 
     pub(super) fn is_expired(&self, now: u64) -> bool {
@@ -225,6 +229,15 @@ impl TrackedPull {
         }
         let read = request.layer.as_ref();
         read.map_or(0, |read| self.layer(request, read).add(now, request, read))
+    }
+
+    pub(super) fn begin_unpack(&mut self) {
+        (self.is_unpacking, self.has_ended) = (true, false);
+    }
+
+    pub(super) fn end_unpack(&mut self, now: u64, outcome: FastUnpack) {
+        self.advance(now);
+        (self.is_unpacking, self.fast_unpack) = (false, Some(outcome));
     }
 
     pub(super) fn end_if_quiet(&mut self, now: u64) -> Option<EndedPull> {
@@ -404,6 +417,7 @@ impl TrackedPull {
             waits_ms,
             layers: self.timeline(),
             layers_left_off: untracked + self.layers.len().saturating_sub(MAX_LAYERS) as u64,
+            fast_unpack: self.fast_unpack.clone(),
         }
     }
 }

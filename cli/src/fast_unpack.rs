@@ -1,0 +1,66 @@
+//! `darner fast-unpack`: runs [`darner_unpack`] without a network.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use darner_service::fast_unpack::SOCKET;
+use darner_service::shutdown::ProcessShutdown;
+use darner_unpack::FastUnpackOptions;
+use nix::sched::{CloneFlags, unshare};
+
+use crate::run::say;
+use crate::socket_service;
+
+/// For jobs to remove their staged files.
+const GRACE: Duration = Duration::from_secs(15);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct FastUnpackArgs {
+    /// Where to listen for the mirror; the socket's owner and group may connect
+    #[arg(long, value_name = "FILE", default_value = SOCKET)]
+    socket: PathBuf,
+    /// containerd's socket [default: that of k3s, RKE2, k0s or containerd]
+    #[arg(long, value_name = "FILE")]
+    containerd_socket: Option<PathBuf>,
+    /// containerd's config file [default: that of k3s, RKE2 or containerd]
+    #[arg(long, value_name = "FILE")]
+    containerd_config: Option<PathBuf>,
+    /// The directory below which that config file is read
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+    /// Leave an image to containerd if a busy node gives this process fewer CPU cores; 0 never does
+    #[arg(long, value_name = "CORES", default_value = "0.5")]
+    min_cores: f64,
+}
+
+/// Must precede the first other thread, since each thread has its own network namespace.
+pub(crate) fn leave_network() -> Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET)
+        .context("the process needs root with CAP_SYS_ADMIN, and cannot leave the host's network")
+}
+
+pub(crate) async fn run(args: FastUnpackArgs) -> ExitCode {
+    let FastUnpackArgs {
+        socket,
+        containerd_socket,
+        containerd_config,
+        root,
+        min_cores,
+    } = args;
+    let options = FastUnpackOptions {
+        containerd_socket,
+        containerd_config,
+        root,
+        min_cores,
+        log: say,
+    };
+    let shutdown = ProcessShutdown::default();
+    let status = socket_service::run(&socket, async |listener| {
+        darner_unpack::serve(listener, options, &shutdown).await
+    })
+    .await;
+    shutdown.finish(GRACE).await;
+    status
+}

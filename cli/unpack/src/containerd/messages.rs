@@ -1,0 +1,149 @@
+//! The messages of containerd's API and of the CRI, with only the fields that are used, by their published numbers.
+
+use bytes::Bytes;
+use prost::{Enumeration, Message};
+
+use super::Labels;
+
+/// A message whose first field is a digest, a filter, a reference or a path.
+#[derive(Message)]
+pub(super) struct OneText {
+    #[prost(string, tag = "1")]
+    pub(super) text: String,
+}
+
+/// Also the request that creates one.
+#[derive(Message)]
+pub(super) struct Lease {
+    #[prost(string, tag = "1")]
+    pub(super) id: String,
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub(super) labels: Labels,
+}
+
+#[derive(Message)]
+pub(super) struct LeaseList {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) leases: Vec<Lease>,
+}
+
+#[derive(Message)]
+pub(super) struct DeleteLeaseRequest {
+    #[prost(string, tag = "1")]
+    pub(super) id: String,
+    #[prost(bool, tag = "2")]
+    pub(super) sync: bool,
+}
+
+#[derive(Message)]
+pub(crate) struct ContentInfo {
+    #[prost(string, tag = "1")]
+    pub(crate) digest: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) size: u64,
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub(crate) labels: Labels,
+}
+
+/// The response to `List`, and with one item to `Info`.
+#[derive(Message)]
+pub(super) struct ContentList {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) items: Vec<ContentInfo>,
+}
+
+#[derive(Message)]
+pub(super) struct ReadResponse {
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) data: Bytes,
+}
+
+#[derive(Debug, Clone, Copy, Enumeration)]
+pub(super) enum WriteAction {
+    Stat = 0,
+    Write = 1,
+    Commit = 2,
+}
+
+#[derive(Message)]
+pub(super) struct WriteRequest {
+    #[prost(enumeration = "WriteAction", tag = "1")]
+    pub(super) action: i32,
+    #[prost(string, tag = "2")]
+    pub(super) reference: String,
+    #[prost(uint64, tag = "3")]
+    pub(super) total: u64,
+    #[prost(string, tag = "4")]
+    pub(super) expected: String,
+    #[prost(uint64, tag = "5")]
+    pub(super) offset: u64,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub(super) data: Bytes,
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub(super) labels: Labels,
+}
+
+/// Its first two fields are the request of `Stat`.
+#[derive(Message)]
+pub(super) struct PrepareRequest {
+    #[prost(string, tag = "1")]
+    pub(super) snapshotter: String,
+    #[prost(string, tag = "2")]
+    pub(super) key: String,
+    #[prost(string, tag = "3")]
+    pub(super) parent: String,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub(super) labels: Labels,
+}
+
+#[derive(Message)]
+pub(super) struct CommitRequest {
+    #[prost(string, tag = "1")]
+    pub(super) snapshotter: String,
+    #[prost(string, tag = "2")]
+    pub(super) name: String,
+    #[prost(string, tag = "3")]
+    pub(super) key: String,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub(super) labels: Labels,
+}
+
+#[derive(Message)]
+pub(super) struct MountList {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) mounts: Vec<Mount>,
+}
+
+#[derive(Message)]
+pub(super) struct Mount {
+    #[prost(string, tag = "1")]
+    pub(super) kind: String,
+    #[prost(string, tag = "2")]
+    pub(super) source: String,
+    #[prost(string, repeated, tag = "4")]
+    pub(super) options: Vec<String>,
+}
+
+#[derive(Message)]
+pub(super) struct RuntimeStatusRequest {
+    #[prost(bool, tag = "1")]
+    pub(super) verbose: bool,
+}
+
+#[derive(Message)]
+pub(super) struct RuntimeStatus {
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub(super) info: Labels,
+}
+
+#[derive(Message)]
+pub(super) struct FilesystemList {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) items: Vec<Filesystem>,
+}
+
+#[derive(Message)]
+pub(super) struct Filesystem {
+    #[prost(message, optional, tag = "2")]
+    pub(super) mount_point: Option<OneText>,
+}

@@ -1,0 +1,163 @@
+//! Finds the layers of the image that containerd is pulling. Only the config's bytes come from the mirror, and their digest
+//! must be the one that containerd is waiting for.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use darner_proto::digest::Digest;
+use darner_proto::oci::{MAX_MANIFEST, Platform};
+use futures_util::TryStreamExt as _;
+use serde::Deserialize;
+
+use crate::containerd::{ContainerdClient, Labels};
+
+/// overlayfs mounts no more.
+const MAX_LAYERS: usize = 500;
+
+#[derive(Debug)]
+pub(crate) struct PulledImage {
+    pub(crate) config: Digest,
+    pub(crate) layers: Vec<ImageLayer>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ImageLayer {
+    /// The base layer has 1.
+    pub(crate) number: usize,
+    pub(crate) blob: BlobJson,
+    pub(crate) diff_id: Digest,
+    /// The name of its snapshot, and that of the layer below.
+    pub(crate) chain_id: Digest,
+    pub(crate) parent: Option<Digest>,
+    /// The labels of the compressed layer in the content store; `None` if containerd discards layers.
+    pub(crate) content_labels: Option<Labels>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BlobJson {
+    media_type: String,
+    pub(crate) digest: Digest,
+    pub(crate) size: u64,
+    urls: Option<Vec<String>>,
+    annotations: Option<Labels>,
+}
+
+#[derive(Deserialize)]
+struct ManifestJson {
+    config: BlobJson,
+    layers: Vec<BlobJson>,
+}
+
+#[derive(Deserialize)]
+struct ConfigJson {
+    rootfs: RootfsJson,
+}
+
+#[derive(Deserialize)]
+struct RootfsJson {
+    diff_ids: Vec<Digest>,
+}
+
+impl PulledImage {
+    pub(crate) async fn find(containerd: &ContainerdClient, config: &[u8]) -> Result<Self> {
+        let digest = Digest::sha256(config);
+        let is_pulling = containerd.has_ingest(format!("config-{digest}")).await?;
+        ensure!(
+            is_pulling,
+            "containerd is not pulling this image into the namespace k8s.io"
+        );
+        // containerd labels a manifest with its children before it fetches them.
+        let filter = format!("labels.\"containerd.io/gc.ref.content.config\"==\"{digest}\"");
+        let [found] = &containerd.list_content(filter).await?[..] else {
+            bail!("containerd has several manifests with this config, or none");
+        };
+        ensure!(
+            found.size <= MAX_MANIFEST as u64,
+            "the manifest is too large"
+        );
+        let manifest: Vec<_> = containerd
+            .read_content(found.digest.parse()?)
+            .await?
+            .try_collect()
+            .await?;
+        Self::parse(&manifest.concat(), &found.labels, config)
+    }
+
+    fn parse(manifest: &[u8], manifest_labels: &Labels, config: &[u8]) -> Result<Self> {
+        let manifest: ManifestJson =
+            serde_json::from_slice(manifest).context("the manifest is unusual")?;
+        ensure!(
+            manifest.config.digest.matches(config),
+            "the manifest names another config"
+        );
+        let is_native = Platform::of_config(config).is_some_and(|it| it.runs_on(&Platform::host()));
+        ensure!(is_native, "the image is for another platform");
+        let ConfigJson { rootfs } =
+            serde_json::from_slice(config).context("the config is unusual")?;
+        ensure!(
+            rootfs.diff_ids.len() == manifest.layers.len(),
+            "the config and the manifest list different numbers of layers"
+        );
+        ensure!(
+            manifest.layers.len() <= MAX_LAYERS,
+            "the image has more than {MAX_LAYERS} layers"
+        );
+        let keeps_layers = manifest_labels.contains_key("containerd.io/gc.ref.content.l.0");
+        let mut labels = manifest_labels.clone();
+        labels.retain(|key, _| key.starts_with("containerd.io/distribution.source."));
+        let mut layers: Vec<ImageLayer> = Vec::new();
+        for (blob, diff_id) in manifest.layers.into_iter().zip(rootfs.diff_ids) {
+            ensure!(
+                matches!(
+                    (blob.digest, diff_id),
+                    (Digest::Sha256(_), Digest::Sha256(_))
+                ),
+                "a layer's digest is not SHA-256"
+            );
+            let parent = layers.last().map(|below| below.chain_id);
+            labels.insert("containerd.io/uncompressed".to_owned(), diff_id.to_string());
+            layers.push(ImageLayer {
+                number: layers.len() + 1,
+                blob,
+                diff_id,
+                chain_id: parent.map_or(diff_id, |parent| {
+                    Digest::sha256(format!("{parent} {diff_id}").as_bytes())
+                }),
+                parent,
+                content_labels: keeps_layers.then(|| labels.clone()),
+            });
+        }
+        Ok(Self {
+            config: manifest.config.digest,
+            layers,
+        })
+    }
+}
+
+impl ImageLayer {
+    /// Fails for a layer that containerd treats specially, such as an encrypted one.
+    pub(crate) fn may_be_compressed(&self) -> Result<bool> {
+        let BlobJson {
+            media_type,
+            urls,
+            annotations,
+            ..
+        } = &self.blob;
+        ensure!(
+            urls.as_ref().is_none_or(Vec::is_empty),
+            "the layer has URLs of its own"
+        );
+        let has_labels = annotations
+            .iter()
+            .flatten()
+            .any(|(key, _)| key.starts_with("containerd.io/snapshot"));
+        ensure!(!has_labels, "the layer has annotations for a snapshotter");
+        match media_type.as_str() {
+            "application/vnd.oci.image.layer.v1.tar" => Ok(false),
+            "application/vnd.oci.image.layer.v1.tar+gzip"
+            | "application/vnd.oci.image.layer.v1.tar+zstd"
+            | "application/vnd.docker.image.rootfs.diff.tar"
+            | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(true),
+            _ => bail!("the layer has the media type {media_type}"),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Unpacks one layer on three threads: the first inflates it, and passes each chunk to one that hashes and one that writes.
+
+use std::io::{self, BufRead, Read};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::{Buf as _, Bytes};
+use flate2::bufread::MultiGzDecoder;
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio_util::task::TaskTracker;
+
+use crate::image::ImageLayer;
+use crate::tree::{LayerPosition, LayerTree};
+use crate::watchdog::JobProgress;
+
+const CHUNK: usize = 256 << 10;
+/// Chunks between two stages. They even out runs of small files, and of data that inflates slowly.
+const QUEUE: usize = 16;
+
+/// Returns only if the whole tar has matched its diffID. The threads end soon after the future is dropped.
+pub(crate) async fn unpack(
+    layer: &ImageLayer,
+    compressed: Receiver<Bytes>,
+    directory: PathBuf,
+    threads: &TaskTracker,
+    progress: &Arc<JobProgress>,
+) -> Result<LayerTree> {
+    let ((to_hasher, mut for_hasher), (to_writer, for_writer)) =
+        (mpsc::channel::<Bytes>(QUEUE), mpsc::channel(QUEUE));
+    let (mut hasher, may_be_compressed) = (layer.diff_id.hasher(), layer.may_be_compressed()?);
+    let position = layer
+        .parent
+        .map_or(LayerPosition::Base, |_| LayerPosition::Upper);
+    let (progress, is_wanted) = (progress.clone(), Arc::new(()));
+    let wanted = Arc::downgrade(&is_wanted);
+    let inflating = threads.spawn_blocking(move || {
+        let tar = decoder(ChunkReader::new(compressed), may_be_compressed)?;
+        distribute(tar, &[to_hasher, to_writer], || {
+            progress.advance();
+            wanted.strong_count() > 0
+        })
+    });
+    let hashing = threads.spawn_blocking(move || {
+        while let Some(chunk) = for_hasher.blocking_recv() {
+            hasher.update(&chunk);
+        }
+        hasher.finish()
+    });
+    let writing = threads.spawn_blocking(move || {
+        let mut tar = ChunkReader::new(for_writer);
+        let tree = LayerTree::extract(&mut tar, directory, position)?;
+        // The diffID also covers what follows the archive's end.
+        io::copy(&mut tar, &mut io::sink())?;
+        anyhow::Ok(tree)
+    });
+    inflating.await?.context("cannot decompress the layer")?;
+    let tree = writing.await??;
+    ensure!(
+        hashing.await? == layer.diff_id,
+        "the tar does not match its diffID"
+    );
+    Ok(tree)
+}
+
+/// Like containerd, this goes by the first bytes, since media types often name the wrong compression.
+fn decoder(mut source: ChunkReader, may_be_compressed: bool) -> io::Result<Box<dyn Read>> {
+    Ok(match source.fill_buf()? {
+        _ if !may_be_compressed => Box::new(source),
+        [0x1f, 0x8b, 0x08, ..] => Box::new(MultiGzDecoder::new(source)),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            Box::new(zstd::Decoder::with_buffer(source)?)
+        }
+        _ => Box::new(source),
+    })
+}
+
+/// Ends without an error if a target has ended, which then reports its own.
+fn distribute(
+    mut tar: Box<dyn Read>,
+    targets: &[Sender<Bytes>],
+    goes_on: impl Fn() -> bool,
+) -> io::Result<()> {
+    loop {
+        let (mut chunk, mut length) = (vec![0; CHUNK], 0);
+        while length < CHUNK
+            && let read @ 1.. = tar.read(&mut chunk[length..])?
+        {
+            length += read;
+        }
+        let chunk = Bytes::from(chunk).slice(..length);
+        if length == 0
+            || !goes_on()
+            || targets
+                .iter()
+                .any(|it| it.blocking_send(chunk.clone()).is_err())
+        {
+            return Ok(());
+        }
+    }
+}
+
+struct ChunkReader {
+    chunks: Receiver<Bytes>,
+    current: Bytes,
+}
+
+impl ChunkReader {
+    fn new(chunks: Receiver<Bytes>) -> Self {
+        Self {
+            chunks,
+            current: Bytes::new(),
+        }
+    }
+}
+
+impl BufRead for ChunkReader {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self.current.is_empty()
+            && let Some(next) = self.chunks.blocking_recv()
+        {
+            self.current = next;
+        }
+        Ok(&self.current)
+    }
+
+    fn consume(&mut self, length: usize) {
+        self.current.advance(length);
+    }
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.fill_buf()?.read(buffer)?;
+        self.consume(length);
+        Ok(length)
+    }
+}

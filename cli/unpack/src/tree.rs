@@ -1,0 +1,306 @@
+//! Writes a layer's entries into an empty directory, with the result that containerd's overlayfs snapshotter gets. Blocks.
+//!
+//! Nothing is written outside that directory: no name has `..`, each parent is a directory that this module has created, no
+//! directory is ever removed, and no call follows a link in a name's last part. An archive that needs more is refused.
+
+mod implicit;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::BufRead;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::fs::{
+    self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags,
+};
+use rustix::io::Errno;
+
+use crate::archive::{TarEntry, TarKind, TarReader};
+
+const WHITEOUT: &[u8] = b".wh.";
+const OPAQUE: &[u8] = b".wh..opq";
+/// containerd never sets these extended attributes, with which overlayfs is controlled.
+const TRUSTED: &[u8] = b"trusted.";
+/// With the snapshot's own path, a name must fit into 4,096 bytes.
+const MAX_NAME: usize = 3072;
+/// Enough for about 300,000 directories.
+const MAX_DIRECTORY_MEMORY: usize = 64 << 20;
+const NO_FOLLOW: AtFlags = AtFlags::SYMLINK_NOFOLLOW;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LayerPosition {
+    /// The first layer, whose whiteouts leave no trace.
+    Base,
+    Upper,
+}
+
+#[derive(Debug)]
+pub(crate) struct LayerTree {
+    path: PathBuf,
+    root: File,
+    position: LayerPosition,
+    /// All directories below the root.
+    directories: BTreeMap<PathBuf, LayerDirectory>,
+    directory_memory: usize,
+    has_implicit_directories: bool,
+}
+
+#[derive(Debug)]
+struct LayerDirectory {
+    /// Whether the archive used it before it had an entry.
+    is_implicit: bool,
+    /// Those of its last entry; `None` if it has none.
+    times: Option<Timestamps>,
+}
+
+impl LayerTree {
+    /// Creates the directory `path`, and fills it.
+    pub(crate) fn extract(
+        archive: impl BufRead,
+        path: PathBuf,
+        position: LayerPosition,
+    ) -> Result<Self> {
+        std::fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        let mut tree = Self {
+            root: File::open(&path)?,
+            path,
+            position,
+            directories: BTreeMap::new(),
+            directory_memory: 0,
+            has_implicit_directories: false,
+        };
+        let mut reader = TarReader::new(archive);
+        while let Some(entry) = reader.next_entry()? {
+            let end_of_name = &entry.name[entry.name.len().saturating_sub(100)..];
+            tree.add(&entry, &mut reader)
+                .with_context(|| String::from_utf8_lossy(end_of_name).into_owned())?;
+        }
+        // Last, since each new entry changes its directory's time.
+        for (name, directory) in &tree.directories {
+            if let Some(times) = &directory.times {
+                fs::utimensat(&tree.root, name, times, NO_FOLLOW)?;
+            }
+        }
+        Ok(tree)
+    }
+
+    /// Replaces the empty directory of a new snapshot. `lower` has the layers below it, the nearest first.
+    pub(crate) fn install(self, target: &Path, lower: &[PathBuf], syncs: bool) -> Result<()> {
+        self.inherit(lower)?;
+        let (own, wanted) = (fs::fstat(&self.root)?, fs::stat(target)?);
+        ensure!(
+            own.st_uid == wanted.st_uid,
+            "containerd runs as another user, or in a user namespace"
+        );
+        fs::fchown(&self.root, None, Some(Gid::from_raw(wanted.st_gid)))?;
+        fs::fchmod(&self.root, Mode::from_raw_mode(wanted.st_mode))?;
+        fs::rename(&self.path, target).context("cannot move the files into their snapshot")?;
+        if syncs {
+            fs::syncfs(&self.root)?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, entry: &TarEntry, reader: &mut TarReader<impl BufRead>) -> Result<()> {
+        let name = relative(&entry.name)?;
+        // containerd ignores an entry for the root.
+        let Some((parent, last)) = name.parent().zip(name.file_name()) else {
+            return Ok(());
+        };
+        self.create_parents(parent)?;
+        if let Some(hidden) = last.as_bytes().strip_prefix(WHITEOUT) {
+            return self.white_out(parent, hidden, entry);
+        }
+        let (root, mode) = (&self.root, Mode::from_raw_mode(entry.mode & 0o777));
+        let device = fs::makedev(entry.device.0, entry.device.1);
+        let special = |kind| self.replace(&name, || fs::mknodat(root, &name, kind, mode, device));
+        match entry.kind {
+            TarKind::File => {
+                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                let file = self.replace(&name, || fs::openat(root, &name, flags, mode))?;
+                reader.copy_content(&mut File::from(file))?;
+            }
+            TarKind::Directory => {
+                if !self.has_directory(&name) {
+                    self.replace(&name, || fs::mkdirat(root, &name, mode))?;
+                    self.remember(&name, false)?;
+                }
+                self.directories
+                    .entry(name.clone())
+                    .and_modify(|it| it.times = Some(times(entry)));
+            }
+            TarKind::HardLink => {
+                let target = relative(&entry.link_target)?;
+                let is_plain =
+                    !entry.link_target.ends_with(b"/") && !entry.link_target.ends_with(b"/.");
+                ensure!(
+                    is_plain && target.parent().is_some_and(|it| self.has_directory(it)),
+                    "the hard link has an unusual target"
+                );
+                self.replace(&name, || {
+                    fs::linkat(root, &target, root, &name, AtFlags::empty())
+                })?;
+            }
+            TarKind::Symlink => {
+                self.replace(&name, || fs::symlinkat(&entry.link_target[..], root, &name))?
+            }
+            TarKind::CharacterDevice => special(FileType::CharacterDevice)?,
+            TarKind::BlockDevice => special(FileType::BlockDevice)?,
+            TarKind::Fifo => special(FileType::Fifo)?,
+        }
+        self.set_metadata(&name, entry)
+    }
+
+    fn has_directory(&self, name: &Path) -> bool {
+        name.as_os_str().is_empty() || self.directories.contains_key(name)
+    }
+
+    fn remember(&mut self, name: &Path, is_implicit: bool) -> Result<()> {
+        self.directory_memory +=
+            name.as_os_str().len() + 2 * size_of::<(PathBuf, LayerDirectory)>();
+        ensure!(
+            self.directory_memory <= MAX_DIRECTORY_MEMORY,
+            "the layer has too many directories"
+        );
+        self.directories.insert(
+            name.to_owned(),
+            LayerDirectory {
+                is_implicit,
+                times: None,
+            },
+        );
+        self.has_implicit_directories |= is_implicit;
+        Ok(())
+    }
+
+    fn create_parents(&mut self, parent: &Path) -> Result<()> {
+        let missing = Vec::from_iter(parent.ancestors().take_while(|it| !self.has_directory(it)));
+        for name in missing.into_iter().rev() {
+            let mode = Mode::from_raw_mode(0o755);
+            match fs::mkdirat(&self.root, name, mode) {
+                Err(Errno::EXIST) => bail!("the name leads through a link or a file"),
+                created => created?,
+            }
+            fs::chmodat(&self.root, name, mode, AtFlags::empty())?;
+            self.remember(name, true)?;
+        }
+        Ok(())
+    }
+
+    /// A later entry replaces an earlier one with the same name.
+    fn replace<T>(&self, name: &Path, create: impl Fn() -> Result<T, Errno>) -> Result<T> {
+        match create() {
+            Err(Errno::EXIST) => fs::unlinkat(&self.root, name, AtFlags::empty())
+                .context("cannot replace an earlier entry")?,
+            created => return Ok(created?),
+        }
+        Ok(create()?)
+    }
+
+    fn white_out(&self, parent: &Path, hidden: &[u8], entry: &TarEntry) -> Result<()> {
+        const OWN_FILES: &str = "the whiteout may remove files of its own layer";
+        let name = parent.join(OsStr::from_bytes(hidden));
+        match (self.position, hidden) {
+            (_, b"" | b"." | b"..") => bail!("the whiteout has no name"),
+            // Here containerd removes what had no entry of its own.
+            (LayerPosition::Base, OPAQUE) => ensure!(!self.has_implicit_directories, OWN_FILES),
+            (LayerPosition::Base, _) => ensure!(
+                matches!(fs::statat(&self.root, &name, NO_FOLLOW), Err(Errno::NOENT)),
+                OWN_FILES
+            ),
+            (LayerPosition::Upper, OPAQUE) => fs::lsetxattr(
+                self.path.join(parent),
+                "trusted.overlay.opaque",
+                b"y",
+                XattrFlags::empty(),
+            )?,
+            (LayerPosition::Upper, _) => {
+                fs::mknodat(
+                    &self.root,
+                    &name,
+                    FileType::CharacterDevice,
+                    Mode::empty(),
+                    0,
+                )?;
+                self.set_owner(&name, entry.user, entry.group)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set_owner(&self, name: &Path, user: u32, group: u32) -> Result<(), Errno> {
+        fs::chownat(
+            &self.root,
+            name,
+            Some(Uid::from_raw(user)),
+            Some(Gid::from_raw(group)),
+            NO_FOLLOW,
+        )
+    }
+
+    /// The order matters, because each `chown` clears setuid bits and file capabilities, and an ACL changes the mode.
+    fn set_metadata(&self, name: &Path, entry: &TarEntry) -> Result<()> {
+        let found = fs::statat(&self.root, name, NO_FOLLOW)?;
+        let kind = FileType::from_raw_mode(found.st_mode);
+        let is_right = (found.st_uid, found.st_gid, found.st_mode & 0o7777)
+            == (entry.user, entry.group, entry.mode);
+        if !is_right || entry.kind == TarKind::HardLink || !entry.extended_attributes.is_empty() {
+            self.set_owner(name, entry.user, entry.group)?;
+            for (key, value) in entry
+                .extended_attributes
+                .iter()
+                .filter(|(key, _)| !key.starts_with(TRUSTED))
+            {
+                match fs::lsetxattr(self.path.join(name), &key[..], value, XattrFlags::empty()) {
+                    Err(Errno::NOTSUP) => {}
+                    Err(Errno::PERM)
+                        if key.starts_with(b"user.") && !kind.is_file() && !kind.is_dir() => {}
+                    set => set.context("cannot set an extended attribute")?,
+                }
+            }
+            if !kind.is_symlink() {
+                fs::chmodat(
+                    &self.root,
+                    name,
+                    Mode::from_raw_mode(entry.mode),
+                    AtFlags::empty(),
+                )?;
+            }
+        }
+        Ok(fs::utimensat(&self.root, name, &times(entry), NO_FOLLOW)?)
+    }
+}
+
+/// The name below the root, which itself has an empty name.
+fn relative(name: &[u8]) -> Result<PathBuf> {
+    ensure!(
+        name.len() <= MAX_NAME,
+        "the name is longer than {MAX_NAME} bytes"
+    );
+    let mut path = PathBuf::with_capacity(name.len());
+    for part in Path::new(OsStr::from_bytes(name)).components() {
+        match part {
+            Component::Normal(part) => path.push(part),
+            Component::RootDir | Component::CurDir => {}
+            Component::ParentDir | Component::Prefix(_) => bail!("a name contains `..`"),
+        }
+    }
+    Ok(path)
+}
+
+fn times(entry: &TarEntry) -> Timestamps {
+    let timespec = |time: Duration| Timespec {
+        tv_sec: time.as_secs().cast_signed(),
+        tv_nsec: time.subsec_nanos().into(),
+    };
+    Timestamps {
+        last_access: timespec(entry.accessed.max(entry.modified)),
+        last_modification: timespec(entry.modified),
+    }
+}

@@ -1,0 +1,223 @@
+//! Delays the end of an image's config while `darner fast-unpack` unpacks the image's layers for containerd.
+//!
+//! `Accept` only tells which requests are worth offering: that process asks containerd whether it is pulling the image. Each
+//! layer that it wants goes through the registry front end as a request with the client's own headers, so access checks,
+//! limits and records are those of an ordinary pull. Whatever fails, the client then gets the rest of its config.
+
+mod trickle;
+
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use bytes::Bytes;
+use darner_mirror_http::BodyOutlet;
+use darner_proto::digest::Digest;
+use darner_proto::oci::media_type::DOCKER_CONFIG;
+use darner_proto::pulls::PullId;
+use darner_service::fast_unpack::{MAX_CONFIG, UnpackEvent, UnpackRequest, receive, send};
+use darner_service::health::ProcessHealth;
+use darner_service::shutdown::ProcessShutdown;
+use futures_util::{StreamExt as _, TryFutureExt as _};
+use http::request::Parts;
+use http::{Method, Request, Response, StatusCode, header};
+use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::content::pulls::{PullRecorder, RecordedUnpack};
+use crate::frontends::registry::RegistryFront;
+
+const CONFIG_TYPES: [&str; 2] = ["application/vnd.oci.image.config.v1+json", DOCKER_CONFIG];
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct FastUnpackFront {
+    socket: PathBuf,
+    registry: Arc<RegistryFront>,
+    pulls: PullRecorder,
+    /// The outcome of the last check.
+    problem: Arc<Mutex<Option<UnpackProblem>>>,
+    shutdown: ProcessShutdown,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum UnpackProblem {
+    #[error("darner fast-unpack does not respond; restart its container or service")]
+    Stuck,
+    #[error(
+        "the connection to darner fast-unpack has failed ({0}); see the log of its container or service"
+    )]
+    Gone(ErrorKind),
+    #[error("the mirror is stopping")]
+    Stopping,
+    #[error("{0}")]
+    Declined(String),
+}
+
+impl From<io::Error> for UnpackProblem {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::TimedOut | ErrorKind::WouldBlock => Self::Stuck,
+            kind => Self::Gone(kind),
+        }
+    }
+}
+
+pub(crate) fn asks_for_config<B>(request: &Request<B>) -> bool {
+    let accepted = request
+        .headers()
+        .get(header::ACCEPT)
+        .map_or(&[][..], |it| it.as_bytes());
+    request.method() == Method::GET
+        && request.uri().path().rsplit('/').nth(1) == Some("blobs")
+        && CONFIG_TYPES
+            .iter()
+            .any(|kind| accepted.starts_with(kind.as_bytes()))
+}
+
+impl FastUnpackFront {
+    pub(crate) fn start(
+        socket: PathBuf,
+        registry: Arc<RegistryFront>,
+        pulls: PullRecorder,
+        health: &ProcessHealth,
+        shutdown: &ProcessShutdown,
+    ) -> Arc<Self> {
+        let front = Arc::new(Self {
+            socket,
+            registry,
+            pulls,
+            problem: Arc::default(),
+            shutdown: shutdown.clone(),
+        });
+        let problem = front.problem.clone();
+        health.add_check("fast_unpack", move || {
+            problem.lock().as_ref().map(|it| {
+                format!("fast unpacking is off, so containerd unpacks all layers itself: {it}")
+            })
+        });
+        shutdown.spawn(front.clone().keep_checking());
+        front
+    }
+
+    /// The first check waits too, since both processes start together.
+    async fn keep_checking(self: Arc<Self>) {
+        while timeout(CHECK_INTERVAL, self.shutdown.draining())
+            .await
+            .is_err()
+        {
+            let response = async { receive(&mut self.connect(&UnpackRequest::Check).await?).await };
+            let problem = match response.await {
+                Ok(UnpackEvent::Done { reason, .. }) => reason.map(UnpackProblem::Declined),
+                Ok(_) => Some(UnpackProblem::Gone(ErrorKind::InvalidData)),
+                Err(error) => Some(error.into()),
+            };
+            *self.problem.lock() = problem;
+        }
+    }
+
+    pub(crate) async fn serve_config(self: Arc<Self>, request: Parts) -> Response<Body> {
+        let response = self.get(request.clone()).await;
+        let length = response
+            .headers()
+            .get(header::CONTENT_LENGTH)
+            .and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
+        let is_config = response.status().is_success() && length.is_some_and(|it| it <= MAX_CONFIG);
+        let Some(&pull) = response.extensions().get::<PullId>().filter(|_| is_config) else {
+            return response;
+        };
+        // Without the extensions, which hold a permit that the layers may need.
+        let (mut head, body) = response.into_parts();
+        head.extensions.clear();
+        let delayed = to_bytes(body, MAX_CONFIG).map_ok(move |config| {
+            let unpacking = self
+                .shutdown
+                .spawn(self.clone().unpack(request, config.clone(), pull));
+            trickle::until(AbortOnDropHandle::new(unpacking), config).map(Ok)
+        });
+        Response::from_parts(head, Body::from_stream(delayed.try_flatten_stream()))
+    }
+
+    async fn unpack(self: Arc<Self>, request: Parts, config: Bytes, pull: PullId) {
+        let mut record = self.pulls.begin_unpack(pull);
+        let result = tokio::select! {
+            result = self.follow(&request, &config, &mut record) => result,
+            () = self.shutdown.draining() => Err(UnpackProblem::Stopping),
+        };
+        record.reason = result.err().map(|it| it.to_string()).unwrap_or_default();
+    }
+
+    /// Sends the layers that the process asks for, until it is done.
+    async fn follow(
+        self: &Arc<Self>,
+        request: &Parts,
+        config: &[u8],
+        record: &mut RecordedUnpack,
+    ) -> Result<(), UnpackProblem> {
+        // Any other problem shows at once, and may be over.
+        if *self.problem.lock() == Some(UnpackProblem::Stuck) {
+            return Err(UnpackProblem::Stuck);
+        }
+        let config = String::from_utf8_lossy(config).into_owned();
+        let mut connection = self.connect(&UnpackRequest::Image { config }).await?;
+        let mut transfers = Vec::new();
+        loop {
+            match receive(&mut connection).await? {
+                UnpackEvent::Fetch { id, digest } => {
+                    let transfer = self.clone().send_layer(request.clone(), id, digest);
+                    transfers.push(AbortOnDropHandle::new(self.shutdown.spawn(transfer)));
+                }
+                UnpackEvent::Progress { layers } => record.layers = layers,
+                UnpackEvent::Done { layers, reason } => {
+                    record.layers = layers;
+                    return reason.map(UnpackProblem::Declined).map_or(Ok(()), Err);
+                }
+            }
+        }
+    }
+
+    /// Any failure ends the connection early, and the process reports that.
+    async fn send_layer(
+        self: Arc<Self>,
+        mut request: Parts,
+        id: u64,
+        digest: Digest,
+    ) -> Option<()> {
+        let mut connection = self.connect(&UnpackRequest::Layer { id }).await.ok()?;
+        let (blobs, _) = request.uri.path().rsplit_once('/')?;
+        let query = request
+            .uri
+            .query()
+            .map(|it| format!("?{it}"))
+            .unwrap_or_default();
+        request.uri = format!("{blobs}/{digest}{query}").parse().ok()?;
+        for name in [header::ACCEPT, header::ACCEPT_ENCODING, header::RANGE] {
+            request.headers.remove(name);
+        }
+        let (head, body) = self.get(request).await.into_parts();
+        let mut chunks = (head.status == StatusCode::OK).then(|| body.into_data_stream())?;
+        while let Some(chunk) = chunks.next().await {
+            connection.write_all(&chunk.ok()?).await.ok()?;
+        }
+        Some(())
+    }
+
+    async fn get(&self, request: Parts) -> Response<Body> {
+        Box::pin(self.registry.serve(
+            Request::from_parts(request, Body::empty()),
+            &BodyOutlet::in_process(),
+        ))
+        .await
+    }
+
+    async fn connect(&self, request: &UnpackRequest) -> io::Result<UnixStream> {
+        let mut connection = UnixStream::connect(&self.socket).await?;
+        send(&mut connection, request).await?;
+        Ok(connection)
+    }
+}
