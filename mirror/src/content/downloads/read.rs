@@ -426,15 +426,21 @@ impl UpstreamRangeReader {
                 Ok(chunk) => chunk,
                 Err(error) => return Ok(Some(error)),
             };
-            if source == RelayedSource::Registry {
-                self.received(chunk.len() as u64).await;
-                self.context.upstream_limits(chunk.len() as u64).await;
+            // In the limits' short slots. Whole chunks would hold up small blobs, and pass for a gain of further connections.
+            while !chunk.is_empty() {
+                let limits = &self.context.bandwidth;
+                let length = limits
+                    .upstream
+                    .slot_bytes(limits.download.slot_bytes(chunk.len() as u64));
+                if source == RelayedSource::Registry {
+                    self.context.upstream_limits(length).await;
+                    self.received(length).await;
+                }
+                let skipped = skip.min(length);
+                skip -= skipped;
+                self.take(chunk.split_to(length as usize).split_off(skipped as usize))
+                    .await?;
             }
-            let skipped = skip.min(chunk.len() as u64);
-            skip -= skipped;
-            // At most the chunk's length, so it fits.
-            let _ = chunk.split_to(usize::try_from(skipped).unwrap_or(chunk.len()));
-            self.take(chunk).await?;
         }
         Ok(None)
     }
