@@ -115,6 +115,17 @@ unpackPods:
 #   unpack: true                         # then also namespace, pullSecrets and serviceAccount
 #   checkEvery: 5m                       # how often a node checks whether the tag has moved
 pins: []
+# Unpacks layers for containerd while they download, so that pods start sooner: see docs/how-to/fast-unpack.md.
+# It adds a container with containerd's socket to each mirror's pod, which amounts to root on the node.
+fastUnpack:
+  enabled: false
+  # auto: that of containerd, k3s, RKE2 or k0s.
+  containerdSocket: auto
+  # No limits: it uses all idle cores during a pull, and a memory limit would count the page cache of the unpacked files.
+  resources:
+    requests: { cpu: 500m, memory: 128Mi }
+  # If a busy node gives it fewer CPU cores, it leaves the image to containerd. With 0 it never does.
+  minCores: 0.5
 # Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools set it.
 startupTaint:
   enabled: false

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import benchmark
 import build_pods
+import fast_unpack
 import full_disks
 import giving_way
 import helm_versions
@@ -522,7 +523,8 @@ def last_release(cluster: Cluster) -> None:
 
 
 scenes += [helm_versions.helm_versions, without_registry.imports, relay.relay, build_pods.build_pods]
-scenes += platforms.SCENES + starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
+scenes += platforms.SCENES + fast_unpack.SCENES
+scenes += starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
 
 
 def is_open(file):

@@ -5,3 +5,5 @@ mirror:
     root: /var/snap/microk8s/common/var/lib/containerd
     # MicroK8s comes with a host file for Docker Hub, which would bypass the mirror.
     adopt: true
+fastUnpack:
+  containerdSocket: /var/snap/microk8s/common/run/containerd.sock

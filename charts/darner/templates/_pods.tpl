@@ -118,6 +118,9 @@ volumeMounts:
   - { name: {{ $short }}-content, mountPath: /host/containerd/{{ $short }}/content, readOnly: true }
   {{- end }}
   {{- end }}
+  {{- if and (eq $role "mirror") ($root.Values.fastUnpack).enabled }}
+  - { name: fast-unpack, mountPath: /run/darner-fast-unpack, readOnly: true }
+  {{- end }}
   {{- with $values.volumeMounts }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

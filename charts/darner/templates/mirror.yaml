@@ -12,6 +12,7 @@
 {{- $roots := include "darner.containerdRoots" . | fromYaml }}
 {{- $watches := include "darner.watchesContainerd" . }}
 {{- $links := printf "/run/darner-mounts/%s/%s" .Release.Namespace $name }}
+{{- $fastUnpack := (.Values.fastUnpack).enabled }}
 {{- $searched := dict }}
 {{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
@@ -156,6 +157,14 @@ spec:
             - { name: node-etc, mountPath: /host/etc, readOnly: true }
             - { name: node-certs-dir, mountPath: /host/certs.d, readOnly: true }
             {{- end }}
+        {{- else if $fastUnpack }}
+        # Copies containerd's settings, without credentials.
+        - name: node-files
+          {{- include "darner.hostContainer" (list .) | nindent 10 }}
+          args: ["setup", "node-files", "--root=/host", "--copy-to=/copy"]
+          volumeMounts:
+            - { name: node-copy, mountPath: /copy }
+            - { name: node-etc, mountPath: /host/etc, readOnly: true }
         {{- end }}
       containers:
         - {{- include "darner.container" (list . "mirror") | nindent 10 }}
@@ -210,11 +219,14 @@ spec:
             - { name: node-authorities, mountPath: /run/darner-node }
         {{- end }}
         {{- end }}
+        {{- if $fastUnpack }}
+        - {{- include "darner.fastUnpackContainer" . | nindent 10 }}
+        {{- end }}
       volumes:
         {{- include "darner.volumes" (list . "mirror") | nindent 8 }}
         - name: data
           hostPath: { path: {{ .Values.mirror.hostPath }}, type: DirectoryOrCreate }
-        {{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure }}
+        {{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure $fastUnpack }}
         - name: node-etc
           hostPath: { path: /etc, type: Directory }
         {{- end }}
@@ -240,6 +252,18 @@ spec:
           hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }
         {{- end }}
         {{- end }}
+        {{- if $fastUnpack }}
+        - name: fast-unpack
+          emptyDir: { medium: Memory, sizeLimit: 1Mi }
+        {{- if not .Values.mirror.containerd.configure }}
+        - name: node-copy
+          emptyDir: { medium: Memory, sizeLimit: 16Mi }
+        {{- end }}
+        {{- range $volume, $path := include "darner.fastUnpackPaths" . | fromYaml }}
+        - name: {{ $volume }}
+          hostPath: { path: {{ quote $path }} }
+        {{- end }}
+        {{- end }}
         {{- if $roots }}
         - name: chosen-containerd
           emptyDir: { medium: Memory, sizeLimit: 1Mi }
@@ -261,6 +285,9 @@ spec:
 - { name: DARNER_PIECES__ADVERTISE, value: "[$(HOST_IP)]:{{ .Values.mirror.piecesPort }}" }
 - { name: DARNER_REGISTRY__LISTEN, value: "127.0.0.1:{{ .Values.mirror.registryPort }}" }
 - { name: DARNER_ADMIN__LISTEN, value: "[$(HOST_IP)]:{{ .Values.mirror.adminPort }}" }
+{{- if (.Values.fastUnpack).enabled }}
+- { name: DARNER_RUNTIMES__FAST_UNPACK, value: /run/darner-fast-unpack/socket }
+{{- end }}
 {{- if .Values.mirror.nodeTrustStore }}
 - { name: SSL_CERT_DIR, value: "/etc/ssl/certs:/var/lib/darner/node-authorities" }
 {{- end }}

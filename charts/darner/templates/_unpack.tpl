@@ -1,0 +1,44 @@
+{{/* The parts of a mirror's pod for fastUnpack. */}}
+
+{{/* The node's directories that the container mounts at their own paths: YAML, by the names of their volumes. It mounts a
+     socket's directory, since containerd creates a new socket at each start. */}}
+{{- define "darner.fastUnpackPaths" -}}
+{{- $socket := .Values.fastUnpack.containerdSocket | default "auto" -}}
+{{- if eq $socket "auto" -}}
+containerd-socket: /run/containerd
+k0s-socket: /run/k0s
+k3s-socket: /run/k3s/containerd
+{{- else -}}
+containerd-socket: {{ dir $socket | quote }}
+{{- end }}
+{{- range $short, $path := include "darner.containerdRoots" . | required "fastUnpack needs mirror.containerd.root" | fromYaml }}
+{{ $short }}-snapshots: {{ $path }}/io.containerd.snapshotter.v1.overlayfs
+{{- end }}
+{{- end }}
+
+{{- define "darner.fastUnpackContainer" -}}
+{{- $container := include "darner.hostContainer" (list . "CHOWN" "DAC_OVERRIDE" "FOWNER" "FSETID" "MKNOD" "SETFCAP" "SYS_ADMIN") | fromYaml -}}
+{{- /* An upgrade with --reuse-values lacks the default. */ -}}
+{{- $_ := .Values.fastUnpack.resources | default (dict "requests" (dict "cpu" "500m" "memory" "128Mi")) | set $container "resources" -}}
+name: fast-unpack
+{{ toYaml $container }}
+args:
+  - fast-unpack
+  - --root={{ include "darner.watchesContainerd" . | empty | ternary "/host" "/host/root" }}
+  {{- if ne (.Values.fastUnpack.containerdSocket | default "auto") "auto" }}
+  - --containerd-socket={{ .Values.fastUnpack.containerdSocket }}
+  {{- end }}
+  {{- if hasKey .Values.fastUnpack "minCores" }}
+  - --min-cores={{ .Values.fastUnpack.minCores }}
+  {{- end }}
+volumeMounts:
+  - { name: fast-unpack, mountPath: /run/darner-fast-unpack }
+  # Takes the place of the pod's token.
+  - { name: fast-unpack, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+  # The copy of containerd's settings, without credentials.
+  - { name: {{ include "darner.watchesContainerd" . | empty | ternary "node-copy" "node-authorities" }}, mountPath: /host, readOnly: true }
+  {{- range $volume, $path := include "darner.fastUnpackPaths" . | fromYaml }}
+  {{- /* Without propagation, this container would keep the mounts of ended containers, which lie beside the socket. */}}
+  - { name: {{ $volume }}, mountPath: {{ quote $path }}{{ if hasSuffix "-socket" $volume }}, readOnly: true, mountPropagation: HostToContainer{{ end }} }
+  {{- end }}
+{{- end }}

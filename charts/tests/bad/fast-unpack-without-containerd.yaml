@@ -1,0 +1,3 @@
+# refused: fastUnpack needs mirror.containerd.root
+fastUnpack: { enabled: true }
+mirror: { containerd: { root: "" } }

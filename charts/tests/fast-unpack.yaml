@@ -1,0 +1,1 @@
+fastUnpack: { enabled: true }
