@@ -111,6 +111,8 @@ def fast_unpack(cluster: Cluster) -> None:
         (status,) = item["status"]["containerStatuses"]
         assert status["ready"] and not status["restartCount"], status
     team("delete", "pods", "--selector=scene=fast-unpack")
+    for node in cluster.nodes:
+        node.crictl("rmi", "--prune")
     run("kubectl", "delete", "namespace", "darner")
 
 

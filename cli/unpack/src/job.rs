@@ -105,7 +105,7 @@ impl ImageJob<'_> {
     }
 
     /// Removes all but the committed snapshots that containerd has taken over.
-    pub(crate) async fn clean_up(&self, is_pull_running: bool) -> Result<()> {
+    pub(crate) async fn clean_up(&self) -> Result<()> {
         let containerd = &self.node.containerd;
         self.threads.close();
         let _ = timeout(HANDOVER_TIMEOUT, self.threads.wait()).await;
@@ -120,7 +120,8 @@ impl ImageJob<'_> {
                 sleep(HEARTBEAT).await;
             }
         };
-        if is_pull_running && self.progress.counts().committed_layers > 0 {
+        // Also if the mirror has left, since the pull may go on without it.
+        if self.progress.counts().committed_layers > 0 {
             let _ = timeout(HANDOVER_TIMEOUT, taken_over).await;
         }
         containerd

@@ -149,9 +149,8 @@ impl UnpackServer {
         let error = self.supervise(&job, requests, &mut mirror).await.err();
         drop(permit);
         let layers = job.progress.counts().committed_layers;
-        let is_pull_running = send(&mut mirror, &done(layers, error.as_ref()))
-            .await
-            .is_ok();
+        // The mirror may have left.
+        let _ = send(&mut mirror, &done(layers, error.as_ref())).await;
         let rest =
             error.map(|error| format!("; the rest is left to containerd: {}", reason(&error)));
         (self.options.log)(format_args!(
@@ -160,7 +159,7 @@ impl UnpackServer {
             job.image.layers.len(),
             rest.unwrap_or_default()
         ));
-        timeout(CLEANUP_TIMEOUT, job.clean_up(is_pull_running)).await?
+        timeout(CLEANUP_TIMEOUT, job.clean_up()).await?
     }
 
     /// Runs the job, passes its requests and its progress to the mirror, and ends it if it should give up.
