@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_store::{ContentStore, RepositoryRecords, StoreEvent};
+use darner_mirror_store::{ContentStore, RepositoryRecords, StoreSubscription};
 use darner_mirror_upstream::referrers_subject;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
@@ -27,7 +27,6 @@ use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
 use darner_service::directory::pulls::ReportedPulls;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
-use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -136,8 +135,10 @@ impl HeldImagesReporter {
                 () = tokio::time::sleep(debounce) => {}
                 () = shutdown.draining() => return,
             }
-            public = public.resubscribe();
-            private = private.map(|events| events.resubscribe());
+            public.skip_pending();
+            if let Some(private) = &mut private {
+                private.skip_pending();
+            }
             let (scanner, is_disk_due) = (self.scanner.clone(), Instant::now() >= disk_due_at);
             let began = Instant::now();
             let scanned = on_own_thread("store-scan", move || {
@@ -162,7 +163,7 @@ impl HeldImagesReporter {
 }
 
 /// Waits until content is added or removed.
-async fn changed(events: &mut Receiver<StoreEvent>) {
+async fn changed(events: &mut StoreSubscription) {
     if let Err(RecvError::Closed) = events.recv().await {
         std::future::pending::<()>().await;
     }

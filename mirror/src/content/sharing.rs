@@ -147,7 +147,6 @@ impl PrivateSharing {
     async fn follow_store(&self) {
         let store = &self.downloads.parts().store;
         let mut events = store.events();
-        self.announce_all().await;
         loop {
             match events.recv().await {
                 Ok(StoreEvent::Held(digest)) => self.announce_stored(digest).await,

@@ -27,6 +27,7 @@ mod content;
 mod disk;
 mod encoding;
 mod error;
+mod events;
 mod failures;
 mod group;
 mod hash_cache;
@@ -67,7 +68,6 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Repository, Tag};
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
-use tokio::sync::broadcast;
 
 use inner::{StoreInner, StoreNeighbour};
 
@@ -76,6 +76,7 @@ pub use catalog::RepositoryRecords;
 pub use content::{ChangeTime, StoredContent};
 pub use disk::is_same_file_system;
 pub use error::StoreError;
+pub use events::{StoreEvent, StoreSubscription};
 pub use hash_cache::MAX_HOT;
 pub use imports::{ListedBlob, ListedBlobs, OfferedBlob};
 pub use ledger::footprint;
@@ -157,16 +158,6 @@ impl StoreOptions {
 #[derive(Debug, Clone)]
 pub struct ContentStore {
     inner: Arc<StoreInner>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreEvent {
-    /// Content is complete, verified and durable.
-    Held(Digest),
-    /// Content is about to be removed.
-    Withdrawn(Digest),
-    /// Content of this many bytes was corrupt and was withdrawn; it can be downloaded again.
-    Damaged(Digest, u64),
 }
 
 /// What upstream resolved a tag to.
@@ -267,10 +258,6 @@ impl ContentStore {
 
     pub fn keys(&self) -> Vec<Digest> {
         self.inner.ledger.lock().keys()
-    }
-
-    pub fn events(&self) -> broadcast::Receiver<StoreEvent> {
-        self.inner.events.subscribe()
     }
 
     /// Stores content that is in memory.

@@ -18,6 +18,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::geometry::MIN_PIECE_LENGTH as PIECE;
 use darner_proto::piece_map::{self, PieceRun, PieceSigner};
 use tempfile::TempDir;
+use tokio::sync::broadcast;
 
 use super::*;
 use crate::index::{IndexChange, IndexTable};

@@ -14,7 +14,7 @@ fn mode(path: &Path) -> u32 {
 async fn stored_content_survives_a_restart() {
     let fixture = fixture(1 << 30);
     let store = fixture.store;
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     let content = bytes(5000, 1);
     let short = Digest::sha256(&content);
     let mut hasher = Digest::Sha512([0; 64]).hasher();
@@ -66,7 +66,7 @@ async fn directory_is_an_owner_only_image_layout() {
 #[tokio::test]
 async fn bytes_with_a_wrong_digest_never_become_visible() {
     let fixture = fixture(1 << 30);
-    let mut events = fixture.store.events();
+    let mut events = fixture.store.inner.events.subscribe();
     let digest = Digest::sha256(b"right");
     let put = fixture.store.put(&digest, Bytes::from_static(b"wrong"));
     assert!(matches!(put.await, Err(StoreError::Mismatch(of)) if of == digest));
@@ -105,7 +105,7 @@ async fn reported_content_is_quarantined_only_if_corrupt() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let (good, bad) = (put(store, 9000, 1).await, put(store, 9000, 2).await);
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     let reader = store.get(&bad).unwrap();
     let mut damaged = bytes(9000, 2).to_vec();
     damaged[4500] ^= 1;
@@ -140,7 +140,7 @@ async fn content_that_lost_its_file_or_size_is_withdrawn() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
     let (lost, cut) = (put(store, 9000, 1).await, put(store, 9000, 2).await);
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     std::fs::remove_file(fixture.blob(&lost)).unwrap();
     std::fs::remove_file(fixture.blob(&cut)).unwrap();
     std::fs::write(fixture.blob(&cut), b"short").unwrap();
@@ -209,4 +209,17 @@ async fn records_of_repositories_survive() {
     assert_eq!(store.public_since(&other), None);
     assert_eq!(store.withdrawn_at(&other, None), Some(6));
     assert!(store.repository_names().contains(&repository));
+}
+
+#[tokio::test]
+async fn a_late_subscriber_is_told_that_it_has_missed_events() {
+    let fixture = fixture(1 << 20);
+    put(&fixture.store, 100, 0).await;
+    let mut events = fixture.store.events();
+    let later = put(&fixture.store, 100, 1).await;
+    assert!(matches!(
+        events.recv().await,
+        Err(broadcast::error::RecvError::Lagged(_))
+    ));
+    assert_eq!(events.recv().await, Ok(StoreEvent::Held(later)));
 }

@@ -103,7 +103,7 @@ async fn unindexed_file_is_served_once_hashed() {
     std::fs::write(crashed.join("blobs/sha256/notes.txt"), b"not ours").unwrap();
 
     let store = open(&crashed).unwrap();
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     until_held(&store, &mut events, &good_digest).await;
     assert_eq!(read(&store.get(&good_digest).unwrap()).await, good);
     // Requests for the damaged content start a new download, whether it was checked yet or not.
@@ -155,7 +155,7 @@ async fn a_damaged_index_costs_hashing_and_no_content() {
     for (number, damaged) in damages.into_iter().enumerate() {
         std::fs::write(&index, &damaged).unwrap();
         let store = open(&fixture.path).unwrap();
-        let mut events = store.events();
+        let mut events = store.inner.events.subscribe();
         for digest in &digests {
             until_held(&store, &mut events, digest).await;
         }

@@ -47,7 +47,7 @@ async fn each_file_may_be_damaged_in_turn() {
         }
         ContentStore::check_format(&crashed).unwrap();
         let store = open(&crashed).unwrap_or_else(|error| panic!("{name:?}: {error}"));
-        until_held(&store, &mut store.events(), &held).await;
+        until_held(&store, &mut store.inner.events.subscribe(), &held).await;
         let resumed = store.begin(&sample.digest, sample.size()).await.unwrap();
         for index in resumed.held().iter() {
             let piece = resumed.read(sample.geometry.bytes_of(index)).await;
@@ -89,7 +89,7 @@ async fn an_unreadable_index_is_kept_in_the_quarantine() {
     std::fs::remove_file(crashed.join("index.redb")).unwrap();
     std::fs::create_dir(crashed.join("index.redb")).unwrap();
     let store = open(&crashed).unwrap();
-    until_held(&store, &mut store.events(), &held).await;
+    until_held(&store, &mut store.inner.events.subscribe(), &held).await;
     assert!(crashed.join("quarantine/index.redb").is_dir());
 }
 
@@ -99,7 +99,7 @@ async fn a_read_error_withdraws_content_and_keeps_its_file() {
     let store = &fixture.store;
     let digest = put(store, 9000, 1).await;
     for errno in [Errno::IO, Errno::ACCESS] {
-        let mut events = store.events();
+        let mut events = store.inner.events.subscribe();
         store.inner.read_failed(&digest, &io::Error::from(errno));
         assert_eq!(events.try_recv(), Ok(StoreEvent::Withdrawn(digest)));
         assert!(fixture.blob(&digest).exists());

@@ -23,7 +23,7 @@ async fn least_recently_used_blob_is_evicted_and_stays_readable_while_open() {
     let reader = store.get(&digests[0]).unwrap();
     drop(store.get(&digests[1]));
     drop(store.get(&digests[0]));
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     put(store, PIECE, 50).await;
     // Down to nine tenths of the capacity: two of the ten are evicted, which also makes room for
     // the next.
@@ -58,7 +58,7 @@ async fn the_order_of_use_survives_a_restart() {
         &MetricsRegistry::default(),
     )
     .unwrap();
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     put(&store, PIECE, 50).await;
     assert_eq!(withdrawn(&mut events), others[..2]);
     assert!(store.get(&first).is_some());
@@ -96,7 +96,7 @@ async fn downloads_take_space_and_abandoned_ones_are_evicted_first() {
     left.write(&partial, [0]).await;
     drop(partial);
     let running_partial = store.begin(&running.digest, running.size()).await.unwrap();
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     put(store, 2 * PIECE, 4).await;
     assert_eq!(withdrawn(&mut events), []);
     let restarted = store.begin(&left.digest, PIECE).await.unwrap();

@@ -20,7 +20,7 @@ fn data(store: &Path, sample: &Sample) -> PathBuf {
 async fn pieces_in_any_order_become_content() {
     let fixture = fixture(1 << 30);
     let store = &fixture.store;
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     let sample = Sample::new(3 * PIECE + 500, 1);
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
     assert_eq!(partial.geometry(), sample.geometry);

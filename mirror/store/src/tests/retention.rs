@@ -81,7 +81,7 @@ async fn expired_content_is_removed_unless_a_repository_links_it() {
         size: MIB,
     };
     store.add_links(&repository, &[(digests[2], link)]).unwrap();
-    let mut events = store.events();
+    let mut events = store.inner.events.subscribe();
     store.inner.tidy();
     let mut gone = Vec::new();
     while let Ok(StoreEvent::Withdrawn(digest)) = events.try_recv() {

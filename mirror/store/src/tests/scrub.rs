@@ -66,7 +66,7 @@ async fn corrupt_content_is_quarantined_and_reported() {
         digests.push(put(&store, length, seed).await);
     }
     for (bad, at) in [(1, 3 * MIB + 70), (2, 17)] {
-        let mut events = store.events();
+        let mut events = store.inner.events.subscribe();
         let digest = digests[bad];
         rot(&blob(&path, &digest), at);
         let (found, size) = until_damaged(&mut events).await;
@@ -170,7 +170,7 @@ async fn a_corrupt_file_of_the_runtime_is_found() {
     let directory = tempfile::tempdir().unwrap();
     let store = scrubbed(&directory.path().join("store"), SOON);
     let (content, path) = (bytes(MIB + 1, 1), directory.path().join("blob"));
-    let (digest, mut events) = (Digest::sha256(&content), store.events());
+    let (digest, mut events) = (Digest::sha256(&content), store.inner.events.subscribe());
     std::fs::write(&path, content).unwrap();
     store.take_from_runtime(&digest, &path).unwrap();
     rot(&path, MIB);
@@ -200,7 +200,10 @@ async fn scrubs_of_two_stores_count_together_and_pause_for_downloads_to_either()
     let sample = Sample::new(9000, 7);
     let download = public.begin(&sample.digest, sample.size()).await.unwrap();
     let (_running, stop) = std::sync::mpsc::sync_channel(1);
-    let (mut events, hourly) = (private.events(), schedule(Duration::from_secs(3600)));
+    let (mut events, hourly) = (
+        private.inner.events.subscribe(),
+        schedule(Duration::from_secs(3600)),
+    );
     crate::scrub::start(&private.inner, hourly, stop).unwrap();
     let reported = tokio::time::timeout(Duration::from_secs(1), until_damaged(&mut events));
     assert!(reported.await.is_err(), "the scrub reads beside a download");
