@@ -259,7 +259,7 @@ fn contents(plan: &SimPlan) -> Result<Vec<SimContent>, darner_proto::invalid::In
                     registry: "registry.example".parse()?,
                     name: format!("image-{}", number / per_image).parse()?,
                 },
-                signed_hashes: vec![None; geometry.pieces() as usize],
+                signed_hashes: vec![Vec::new(); geometry.pieces() as usize],
                 holders: SimPieceHolders::new(geometry.pieces(), plan.seeds + plan.peers),
                 inboxes: Vec::new(),
             })

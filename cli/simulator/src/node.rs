@@ -34,8 +34,8 @@ pub(crate) struct SimContent {
     pub(crate) task: TaskId,
     pub(crate) geometry: Geometry,
     pub(crate) source: Repository,
-    /// The signer and signed hash of each piece that has been read upstream.
-    pub(crate) signed_hashes: Vec<Option<(u32, Arc<PieceRun>)>>,
+    /// For each piece, the hosts that have read it upstream, with their signed hashes.
+    pub(crate) signed_hashes: Vec<Vec<(u32, Arc<PieceRun>)>>,
     /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the
     /// CPU cache.
     pub(crate) holders: SimPieceHolders,

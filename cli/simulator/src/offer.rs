@@ -335,9 +335,12 @@ impl World {
         let signed_hashes = &self.contents[usize::from(content)].signed_hashes;
         let stated = frame.available.iter().cloned().flatten();
         let stated = stated.filter(|index| !frame.lacks_hashes && !task.held().contains(*index));
-        let runs = stated.filter_map(|index| signed_hashes[index as usize].as_ref());
         // Each parent has proved the key of a private layer.
         let is_trusted = |signer| self.plan.is_private || signers.contains(signer);
+        let runs = stated.filter_map(|index| {
+            let signed = signed_hashes[index as usize].iter();
+            signed.min_by_key(|(signer, _)| !is_trusted(signer))
+        });
         let runs = runs.map(|(signer, run)| (run.clone(), is_trusted(signer)));
         let runs: Vec<_> = runs.collect();
         let offered = TaskEvent::Offered {

@@ -17,7 +17,7 @@ use crate::tests::{number, run};
 
 const DEFAULT_RUNS: u64 = 12;
 /// Each has found a fault, and is part of every run.
-const TELLING_SEEDS: [u64; 4] = [226, 227, 259, 446];
+const TELLING_SEEDS: [u64; 5] = [226, 227, 259, 351, 446];
 /// The pieces that may be read twice. A trial cancels several parallel requests, and each loses a part of a piece.
 const SPARE_PIECES_PER_LAYER: u64 = 4;
 const SPARE_PIECES_PER_FAULT: u64 = 2;

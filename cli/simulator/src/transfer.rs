@@ -236,19 +236,18 @@ impl World {
         }
     }
 
-    /// Records the reader's signed hash of a piece. Only the first is kept, because the model's upstream always sends
-    /// the same bytes.
+    /// Records the reader's signed hash of a piece. A child may trust only some of its readers.
     pub(crate) fn record_signed_hash(&mut self, reader: u32, content: ContentId, piece: u32) {
         let signer: &HostId = &self.nodes[reader as usize].host.id;
-        let statement = &mut self.contents[usize::from(content)].signed_hashes[piece as usize];
-        if statement.is_none() {
+        let signed = &mut self.contents[usize::from(content)].signed_hashes[piece as usize];
+        if signed.iter().all(|(host, _)| *host != reader) {
             let run = PieceRun {
                 first: piece,
                 hashes: vec![piece_hash(content, piece)],
                 signer: signer.clone(),
                 signature: Vec::new(),
             };
-            *statement = Some((reader, Arc::new(run)));
+            signed.push((reader, Arc::new(run)));
         }
     }
 
