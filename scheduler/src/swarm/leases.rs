@@ -671,8 +671,9 @@ impl SchedulerState {
             // The node joined on its own before the grant reached it.
             (None, Some(own)) if !task.leases[own].is_orphaned() => {}
             (None, Some(own)) => {
-                // The node reconnected without the lease, so it has lost it.
-                task.leases.remove(own);
+                // The node reconnected without the lease, so it has lost it, or the grant is still on its way.
+                let lease = task.leases.remove(own);
+                self.send_revoked(id, session, lease.number);
             }
             (Some(claim), Some(own)) => self.resume(id, session, own, claim.lease),
             (Some(claim), None) => self.adopt(id, session, &claim),
@@ -732,11 +733,7 @@ impl SchedulerState {
         }
         if missing.is_empty() || task.excluded.contains(&session) {
             self.count(SchedulerMetricEvent::LeaseRevoked);
-            let revoked = SchedulerMessage::LeaseRevoked {
-                task: *id,
-                lease: claim.lease,
-            };
-            return self.send(session, revoked);
+            return self.send_revoked(id, session, claim.lease);
         }
         self.grant(id, session, claimed);
     }
@@ -797,7 +794,7 @@ impl SchedulerState {
         self.maintain_task(id);
     }
 
-    /// The holder's own download failed.
+    /// The holder's own download failed. The grant may still be on its way, and reach the node's next download.
     pub(super) fn reader_failed(&mut self, id: &TaskId, session: SessionId) {
         if let Some(lease) = self.end_lease(id, session)
             && let Some(task) = self.tasks.get_mut(id)
@@ -805,6 +802,7 @@ impl SchedulerState {
             let sourcing = &mut task.sourcing;
             sourcing.failed(&lease.host, MAX_TRIES_PER_HOST, ReturnReason::Reader);
             self.count(SchedulerMetricEvent::LeaseReturned);
+            self.send_revoked(id, session, lease.number);
         }
     }
 
@@ -847,11 +845,11 @@ impl SchedulerState {
             return;
         };
         self.count(SchedulerMetricEvent::LeaseRevoked);
-        let revoked = SchedulerMessage::LeaseRevoked {
-            task: *id,
-            lease: lease.number,
-        };
-        self.send(session, revoked);
+        self.send_revoked(id, session, lease.number);
+    }
+
+    fn send_revoked(&mut self, id: &TaskId, session: SessionId, lease: u64) {
+        self.send(session, SchedulerMessage::LeaseRevoked { task: *id, lease });
     }
 
     pub(super) fn revoke_all(&mut self, id: &TaskId) {

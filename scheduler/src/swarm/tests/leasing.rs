@@ -482,3 +482,17 @@ fn a_seed_gets_no_lease_for_content_above_its_limit() {
         assert_eq!(leases, [(reader.to_owned(), vec![0..pieces])]);
     }
 }
+
+#[test]
+fn a_lease_that_may_reach_the_nodes_next_download_is_revoked() {
+    for outcome in [Outcome::Failed, Outcome::Abandoned] {
+        let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
+        cluster.join("m-1", join(10, &[]));
+        cluster.join("m-2", join(10, &[]));
+        let (task, lease) = (task(), cluster.lease("m-1").expect("leased").lease);
+        cluster.leave("m-1", outcome);
+        cluster.join("m-1", join(10, &[]));
+        let revoked = SchedulerMessage::LeaseRevoked { task, lease };
+        assert!(cluster.received("m-1").contains(&revoked), "{outcome:?}");
+    }
+}
