@@ -257,6 +257,7 @@ impl SchedulerState {
         self.trials
             .count_bytes(self.now, id, session, progress.upstream_bytes);
         self.reader_progressed(id, session, progress, gained);
+        self.judge_after_report(id, session);
         self.supply_dropped_pieces(id, session, progress);
         if progress.is_complaint {
             self.complained(id);

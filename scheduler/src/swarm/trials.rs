@@ -80,6 +80,8 @@ struct Trial {
     challenger_bytes: u64,
     /// When the challenger last reported bytes, up to the last of the trial.
     byte_at: Duration,
+    /// When the challenger last reported at all.
+    reported_at: Duration,
 }
 
 #[derive(Debug, Clone)]
@@ -181,11 +183,13 @@ impl Trial {
             // Before its first byte, the challenger may yet find that upstream ignores ranges.
             let keeps_up =
                 self.plan.is_split && of_challenger > 0.0 && of_challenger * ADVANTAGE >= of_reader;
-            Some(if keeps_up {
-                Verdict::Level
-            } else {
-                Verdict::NoBetter
-            })
+            if keeps_up {
+                return Some(Verdict::Level);
+            }
+            // The reader would read again what the challenger has got since its last report.
+            let awaits_report =
+                self.plan.is_split && lease_of(self.challenger).is_some() && self.reported_at < now;
+            (!awaits_report).then_some(Verdict::NoBetter)
         } else if self.is_finished() {
             let wait = if self.is_change_costly(task) {
                 STANDSTILL
@@ -318,6 +322,7 @@ impl SchedulerState {
             reader_bytes: 0,
             challenger_bytes: 0,
             byte_at: now,
+            reported_at: now,
         };
         self.trials.running.insert(*id, trial);
     }
@@ -351,6 +356,15 @@ impl SchedulerState {
         let kind = kinds.get(failures.checked_rem(kinds.len())?)?;
         let challenger = *kind.get(failures / kinds.len() % kind.len())?;
         Some((challenger, plan_for(challenger)?))
+    }
+
+    /// Judges the task's trial if `node` is its challenger, whose report has just been counted.
+    pub(super) fn judge_after_report(&mut self, id: &TaskId, node: SessionId) {
+        let trial = self.trials.running.get_mut(id);
+        if let Some(trial) = trial.filter(|trial| trial.challenger == node) {
+            trial.reported_at = self.now;
+            self.judge_trial(id);
+        }
     }
 
     pub(super) fn tick_trials(&mut self) {

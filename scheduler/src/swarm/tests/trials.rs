@@ -246,3 +246,14 @@ fn a_limited_reader_is_not_replaced_in_an_outage() {
     cluster.complain(60_000, 0, Some(WaitCause::Registry));
     assert!(cluster.lease("m-1").is_none());
 }
+
+#[test]
+fn the_reader_gets_back_no_piece_that_the_challenger_has_yet_to_report() {
+    let mut cluster = Cluster::reading(true);
+    cluster.complain(1500, SLOW, Some(WaitCause::Registry));
+    let burst = report(10 * PIECE, Some(WaitCause::Registry), false);
+    cluster.send("s-1", NodeMessage::Progress(burst));
+    cluster.advance(400);
+    cluster.challenger_reads(2 * PIECE, &[20..22]);
+    assert_eq!(cluster.readers(), [("s-1", vec![0..20, 22..24])]);
+}
