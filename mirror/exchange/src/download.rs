@@ -736,11 +736,12 @@ impl DownloadState {
             }
             self.exchange
                 .tell_parents(core, |core| self.upstream.reserved(core));
-            // Pieces from parents would compete for the downlink with a read that the whole swarm waits for.
-            let reads_for_others = self.upstream.is_reading() && !core.demand.has_readers();
-            if !reads_for_others && !self.exchange.is_saturated(core) {
-                self.exchange
-                    .request_pieces(core, self.upstream.reserved(core));
+            if let Some(first) = self.upstream.first_from_parents(core)
+                && !self.exchange.is_saturated(core)
+            {
+                let mut reserved = self.upstream.reserved(core);
+                reserved.push(0..first);
+                self.exchange.request_pieces(core, reserved);
             }
             if self.reporter.is_urgent(self.upstream.ranged()) {
                 self.report();

@@ -268,6 +268,17 @@ impl UpstreamReader {
         reserved
     }
 
+    /// The first piece that parents may be asked for, unless it is urgent; `None` for no piece.
+    ///
+    /// What earlier readers have read would compete for the downlink with a read that the whole swarm waits for. But pieces
+    /// beyond the start of the lease are a challenger's, which has their only copy until clients get there.
+    pub(super) fn first_from_parents(&self, core: &DownloadCore) -> Option<u32> {
+        if !self.is_reading() || core.demand.has_readers() {
+            return Some(0);
+        }
+        Some(self.lease.as_ref()?.ranges.first()?.start)
+    }
+
     /// The pieces that it is to read, held ones included.
     fn assigned(&self, core: &DownloadCore) -> Vec<Range<u32>> {
         match (self.own_read, &self.lease) {
@@ -431,7 +442,8 @@ impl UpstreamReader {
     }
 
     /// Cancels the reads that have come to pieces outside `assigned`. Until then a request goes on when its lease shrinks: a
-    /// new one would waste the bytes in flight. For that reason it also goes on if all of its rest is in flight.
+    /// new one would waste the bytes in flight. For that reason it also goes on if all of its rest may be in flight, until the
+    /// new reader turns out to be ahead of it.
     fn cancel_reads_beyond(&mut self, core: &mut DownloadCore, assigned: &[Range<u32>]) {
         // Without ranges, another node would have to start from the first byte.
         if self.ranged == Some(false) {
@@ -448,7 +460,9 @@ impl UpstreamReader {
             }
             let rest = core.geometry.bytes_of_run(next, read.pieces.end - next);
             let is_answered = matches!(read.stage, RangeReadStage::Answered { .. });
-            !is_answered || rest.end - rest.start > self.bandwidth_delay_bytes
+            !is_answered
+                || core.held.contains(next)
+                || rest.end - rest.start > self.bandwidth_delay_bytes
         };
         let beyond = self.reads.iter().filter(|(_, read)| is_beyond(read));
         let beyond: Vec<_> = beyond.map(|(number, _)| *number).collect();

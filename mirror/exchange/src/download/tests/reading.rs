@@ -348,3 +348,26 @@ fn a_reader_of_all_pieces_follows_parents_only_when_its_lease_ends_or_shrinks() 
         assert_eq!(subscribed(download.apply(at(2), change)), ["newest"]);
     }
 }
+
+#[test]
+fn a_read_whose_rest_may_be_in_flight_stops_when_the_new_reader_is_ahead() {
+    let mut download = download(8);
+    download.apply(at(0), lease(1, vec![0..8]));
+    let (read, ranged) = (1, true);
+    download.apply(at(1000), DownloadEvent::ReadAnswered { read, ranged });
+    download.apply(at(1000), lease(1, vec![0..1]));
+    let actions = download.apply(at(1010), DownloadEvent::ReadPiece { index: 0 });
+    assert!(!actions.contains(&DownloadAction::CancelRead(read)));
+    let actions = download.apply(at(1011), DownloadEvent::Arrived { index: 1 });
+    assert!(actions.contains(&DownloadAction::CancelRead(read)));
+}
+
+#[test]
+fn a_reader_without_clients_fetches_only_the_pieces_beyond_its_lease() {
+    let mut download = download(12);
+    download.apply(at(0), lease(1, vec![4..11]));
+    download.apply(at(1), parents(&[("a", Role::Mirror)]));
+    let actions = download.apply(at(2), offer("a", 0..12, true));
+    let wanted = fetches(&actions).into_iter().flat_map(|(.., want)| want);
+    assert_eq!(Vec::from_iter(wanted), [11]);
+}
