@@ -34,6 +34,7 @@ fn options(registries: &[&str]) -> SetupOptions {
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
+        fast_unpack: false,
     }
 }
 
