@@ -143,8 +143,9 @@ fn a_patch_of_format_1_still_applies() {
 #[test]
 fn moved_parts_are_found_and_each_segment_stands_alone() {
     let parts = [1, 2, 3].map(|seed| content(seed, 3 << 20));
-    let base = gzip(&parts.concat(), 1);
-    let target = gzip(&[&parts[2][..], b"new", &parts[0], &parts[1]].concat(), 1);
+    // At level 1, the library writes a single block that is too large to be patched.
+    let base = gzip(&parts.concat(), 2);
+    let target = gzip(&[&parts[2][..], b"new", &parts[0], &parts[1]].concat(), 2);
     let (patch, starts) = patch_of(&base, &target).unwrap();
     assert!(
         patch.len() < target.len() / 4,
@@ -159,7 +160,7 @@ fn moved_parts_are_found_and_each_segment_stands_alone() {
         assert!(apply(&base, segment).unwrap() == expected);
     }
     assert_eq!(starts.last().unwrap().in_target, target.len() as u64);
-    let other = gzip(&content(4, 9 << 20), 1);
+    let other = gzip(&content(4, 9 << 20), 2);
     assert!(apply(&other, &patch).is_err());
     let (unrelated, starts) = patch_of(&other, &target).unwrap();
     assert!(unrelated.len() < target.len() + starts.len() * SegmentHeader::SIZE);
