@@ -13,8 +13,8 @@ use nix::sched::{CloneFlags, unshare};
 use crate::run::say;
 use crate::socket_service;
 
-/// For jobs to remove their staged files.
-const GRACE: Duration = Duration::from_secs(15);
+/// For running layers to finish, as they do in the mirror's own grace period.
+const GRACE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct FastUnpackArgs {

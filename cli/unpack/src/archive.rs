@@ -42,7 +42,7 @@ pub(crate) struct TarEntry {
     pub(crate) group: u32,
     /// The major and the minor number.
     pub(crate) device: (u32, u32),
-    /// Since 1970.
+    /// Since 1970. containerd raises earlier times to that.
     pub(crate) modified: Duration,
     pub(crate) accessed: Duration,
     pub(crate) extended_attributes: Attributes,
@@ -205,7 +205,11 @@ fn parse_header(block: &[u8; BLOCK]) -> Result<TarEntry> {
         user: id(number(&block[108..116])?)?,
         group: id(number(&block[116..124])?)?,
         size: number(&block[124..136])?,
-        modified: time(number(&block[136..148])?)?,
+        modified: match &block[136..148] {
+            // A negative number in base 256.
+            [0xff, 0xff, 0xff, 0xff, 0x80..=0xff, ..] => Duration::ZERO,
+            field => time(number(field)?)?,
+        },
         link_target: until_nul(&block[157..257]).to_vec(),
         device: (
             id(number(&block[329..337])?)?,
@@ -309,6 +313,9 @@ fn time(seconds: u64) -> Result<Duration> {
 }
 
 fn decimal_time(text: &[u8]) -> Result<Duration> {
+    if let [b'-', b'0'..=b'9', ..] = text {
+        return decimal_time(&text[1..]).map(|_| Duration::ZERO);
+    }
     let (seconds, fraction) = split_once(text, b'.').unwrap_or((text, b""));
     ensure!(
         !seconds.is_empty() && fraction.iter().all(u8::is_ascii_digit),

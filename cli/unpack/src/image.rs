@@ -27,7 +27,7 @@ pub(crate) struct ImageLayer {
     /// The name of its snapshot, and that of the layer below.
     pub(crate) chain_id: Digest,
     pub(crate) parent: Option<Digest>,
-    /// The labels of the compressed layer in the content store; `None` if containerd discards layers.
+    /// The labels that name the layer's registry in the content store; `None` if containerd discards layers.
     pub(crate) content_labels: Option<Labels>,
 }
 
@@ -114,7 +114,7 @@ impl PulledImage {
                 "a layer's digest is not SHA-256"
             );
             let parent = layers.last().map(|below| below.chain_id);
-            labels.insert("containerd.io/uncompressed".to_owned(), diff_id.to_string());
+
             layers.push(ImageLayer {
                 number: layers.len() + 1,
                 blob,

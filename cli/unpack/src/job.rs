@@ -73,22 +73,13 @@ impl ImageJob<'_> {
             .context("the staging snapshot exists already")?
             .directory;
 
-        let (mut stages, mut commits, mut failed) =
-            (Vec::new(), Vec::new(), CancellationToken::new());
+        let (mut stages, mut commits) = (Vec::new(), Vec::new());
         for layer in layers {
             let ((sender, staged), claim) = (oneshot::channel(), self.claims.claim(layer.chain_id));
-            // A layer's failure stops the layers above it.
-            failed = failed.child_token();
             if let LayerClaim::Own(_) = claim {
-                let stops_others = failed.clone();
-                let stage = self.stage(layer, &work, &staging).map(move |tree| {
-                    drop(sender.send(tree.inspect_err(|_| stops_others.cancel())))
-                });
                 stages.push(
-                    failed
-                        .clone()
-                        .run_until_cancelled_owned(stage)
-                        .map(drop)
+                    self.stage(layer, &work, &staging)
+                        .map(|tree| drop(sender.send(tree)))
                         .boxed(),
                 );
             }
@@ -167,21 +158,29 @@ impl ImageJob<'_> {
             None => self.requested.fetch(&self.mirror, digest).await?,
         };
         let (sender, compressed) = mpsc::channel(transfer::QUEUE);
+        let unpacking = pipeline::unpack(
+            layer,
+            compressed,
+            staging.join(layer.number.to_string()),
+            &self.threads,
+            &self.progress,
+        );
+        // A layer that cannot be unpacked here is still copied, so that containerd need not download it again.
         let ((), tree) = tokio::try_join!(
             transfer::copy(source, size, sender, store.as_mut(), &self.progress),
-            pipeline::unpack(
-                layer,
-                compressed,
-                staging.join(layer.number.to_string()),
-                &self.threads,
-                &self.progress
-            ),
+            unpacking.map(Ok)
         )?;
-        if let Some((store, labels)) = store.zip(layer.content_labels.clone()) {
+        if let Some((store, mut labels)) = store.zip(layer.content_labels.clone()) {
+            if tree.is_ok() {
+                labels.insert(
+                    "containerd.io/uncompressed".to_owned(),
+                    layer.diff_id.to_string(),
+                );
+            }
             let _commit = self.progress.begin_commit();
             store.commit(labels).await?;
         }
-        Ok(tree)
+        tree
     }
 
     async fn commit_in_order(

@@ -1,5 +1,6 @@
 //! Serves the mirror's connections, and supervises a job for each image.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use darner_service::fast_unpack::{
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -54,12 +56,14 @@ struct UnpackServer {
     name: String,
     next_job: AtomicU64,
     jobs: Semaphore,
+    /// The names of the jobs that may still need their leases.
+    lease_owners: Mutex<HashSet<String>>,
     claims: LayerClaims,
     requested: RequestedLayers,
     shutdown: ProcessShutdown,
 }
 
-/// Accepts connections until the future is dropped. Running jobs give up and clean up when `shutdown` drains.
+/// Accepts connections until the future is dropped. While `shutdown` drains, jobs finish the layers that they have begun.
 ///
 /// # Errors
 /// The listener has failed.
@@ -73,8 +77,9 @@ pub async fn serve(
         name: format!("{NAME}-{}", now_ms()),
         next_job: AtomicU64::new(1),
         jobs: Semaphore::new(MAX_JOBS),
+        lease_owners: Mutex::default(),
         claims: LayerClaims::default(),
-        requested: RequestedLayers::default(),
+        requested: RequestedLayers::new(shutdown.clone()),
         shutdown: shutdown.clone(),
     });
     let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -101,13 +106,13 @@ impl UnpackServer {
                 let node = in_time(SuitableNode::check(&self.options)).await;
                 send(&mut mirror, &done(0, node.as_ref().err())).await?;
                 if let Ok(node) = node {
-                    let is_of_killed_process =
-                        |id: &str| id.starts_with(NAME) && !id.starts_with(&self.name);
-                    timeout(
-                        CLEANUP_TIMEOUT,
-                        node.containerd.delete_leases(is_of_killed_process),
-                    )
-                    .await??;
+                    // Leases are left over if this process was killed, or containerd restarted during a job.
+                    let is_left_over = |id: &str| {
+                        id.rsplit_once('-').is_some_and(|(job, _)| {
+                            job.starts_with(NAME) && !self.lease_owners.lock().contains(job)
+                        })
+                    };
+                    timeout(CLEANUP_TIMEOUT, node.containerd.delete_leases(is_left_over)).await??;
                 }
             }
         }
@@ -146,6 +151,7 @@ impl UnpackServer {
             progress: Arc::default(),
             threads: Default::default(),
         };
+        self.lease_owners.lock().insert(job.name.clone());
         let error = self.supervise(&job, requests, &mut mirror).await.err();
         drop(permit);
         let layers = job.progress.counts().committed_layers;
@@ -159,7 +165,9 @@ impl UnpackServer {
             job.image.layers.len(),
             rest.unwrap_or_default()
         ));
-        timeout(CLEANUP_TIMEOUT, job.clean_up()).await?
+        let cleaned = timeout(CLEANUP_TIMEOUT, job.clean_up()).await;
+        self.lease_owners.lock().remove(&job.name);
+        cleaned?
     }
 
     /// Runs the job, passes its requests and its progress to the mirror, and ends it if it should give up.
@@ -180,7 +188,7 @@ impl UnpackServer {
         loop {
             let event = tokio::select! {
                 result = &mut running => return result.context("the image has taken too long")?,
-                () = self.shutdown.draining() => bail!("the process is stopping"),
+                () = self.shutdown.cancelled() => bail!("the process is stopping"),
                 Some(request) = requests.recv() => request,
                 _ = heartbeat.tick() => {
                     let counts = job.progress.counts();

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::{BufMut as _, Bytes};
 use darner_proto::digest::Digest;
 use darner_service::fast_unpack::{HEARTBEAT, UnpackEvent};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
@@ -23,13 +24,22 @@ const CHUNK: usize = (1 << 20) - (4 << 10);
 pub(crate) const QUEUE: usize = 2;
 
 /// The layers for which the mirror has yet to open a connection.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RequestedLayers {
     waiting: Mutex<HashMap<u64, oneshot::Sender<UnixStream>>>,
     next_id: AtomicU64,
+    shutdown: ProcessShutdown,
 }
 
 impl RequestedLayers {
+    pub(crate) fn new(shutdown: ProcessShutdown) -> Self {
+        Self {
+            waiting: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            shutdown,
+        }
+    }
+
     pub(crate) async fn fetch(
         &self,
         mirror: &mpsc::Sender<UnpackEvent>,
@@ -42,7 +52,10 @@ impl RequestedLayers {
         self.waiting.lock().retain(|_, sender| !sender.is_closed());
         self.waiting.lock().insert(id, sender);
         mirror.send(UnpackEvent::Fetch { id, digest }).await?;
-        Ok(stream::try_unfold(connection.await?, next_chunk).boxed())
+        tokio::select! {
+            connection = connection => Ok(stream::try_unfold(connection?, next_chunk).boxed()),
+            () = self.shutdown.draining() => bail!("the process is stopping"),
+        }
     }
 
     pub(crate) fn deliver(&self, id: u64, connection: UnixStream) {
@@ -65,7 +78,7 @@ async fn next_chunk(mut connection: UnixStream) -> Result<Option<(Bytes, UnixStr
     Ok((!chunk.is_empty()).then_some((chunk, connection)))
 }
 
-/// Ends without an error if the pipeline has ended, which then reports its own.
+/// A pipeline that ends early is no error here, since it reports its own.
 pub(crate) async fn copy(
     mut source: Chunks,
     size: u64,
@@ -84,7 +97,7 @@ pub(crate) async fn copy(
         if let Some(store) = &mut store {
             store.write(chunk.clone()).await?;
         }
-        if pipeline.send(chunk).await.is_err() {
+        if pipeline.send(chunk).await.is_err() && store.is_none() {
             return Ok(());
         }
     }

@@ -47,14 +47,16 @@ pub(crate) struct FastUnpackFront {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum UnpackProblem {
-    #[error("darner fast-unpack does not respond; restart its container or service")]
+    #[error(
+        "darner fast-unpack does not respond; raise its CPU request, or restart its container or service"
+    )]
     Stuck,
     #[error(
         "the connection to darner fast-unpack has failed ({0}); see the log of its container or service"
     )]
     Gone(ErrorKind),
-    #[error("the mirror is stopping")]
-    Stopping,
+    #[error("darner fast-unpack is not running; see the log of its container or service")]
+    Missing,
     #[error("{0}")]
     Declined(String),
 }
@@ -63,6 +65,7 @@ impl From<io::Error> for UnpackProblem {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => Self::Stuck,
+            ErrorKind::NotFound | ErrorKind::ConnectionRefused => Self::Missing,
             kind => Self::Gone(kind),
         }
     }
@@ -145,10 +148,7 @@ impl FastUnpackFront {
 
     async fn unpack(self: Arc<Self>, request: Parts, config: Bytes, pull: PullId) {
         let mut record = self.pulls.begin_unpack(pull);
-        let result = tokio::select! {
-            result = self.follow(&request, &config, &mut record) => result,
-            () = self.shutdown.draining() => Err(UnpackProblem::Stopping),
-        };
+        let result = self.follow(&request, &config, &mut record).await;
         record.reason = result.err().map(|it| it.to_string()).unwrap_or_default();
     }
 

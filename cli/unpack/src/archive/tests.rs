@@ -102,7 +102,7 @@ fn unusual_archives_are_refused() {
     let file = entry(EntryType::Regular, "f", "content");
     for (archive, why) in [
         (with_records("22 GNU.sparse.major=1\n"), "sparse"),
-        (with_records("12 mtime=-1\n"), "number"),
+        (with_records("11 size=-1\n"), "number"),
         (with_records("18 uid=4294967295\n"), "ID"),
         (with_records("99 path=a\n"), "PAX"),
         (entry(EntryType::XGlobalHeader, "g", ""), "type g"),

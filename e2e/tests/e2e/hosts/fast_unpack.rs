@@ -9,6 +9,7 @@ use std::fs;
 use anyhow::{Result, bail, ensure};
 use darner_e2e::clients::system::{Release, has_overlay};
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
+use darner_e2e::process::TestProcess;
 use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::wait;
@@ -45,6 +46,19 @@ fn slow_image(content: &RegistryContent, name: &str) -> TestImage {
     ImageMaker::new(content, "test/slow").push(name, &[GeneratedLayer::file(name, 20 << 20)])
 }
 
+async fn check_served_once(node: &UnpackingNode, image: &TestImage) -> Result<()> {
+    let served = node
+        .mirror
+        .metrics()
+        .await?
+        .sum("darner_served_bytes_total", "");
+    ensure!(
+        served < image.bytes() as f64 * 1.05,
+        "containerd has fetched a layer too"
+    );
+    Ok(())
+}
+
 fn check(record: FastUnpack, layers: u64, reason: &str) -> Result<()> {
     ensure!(
         record.layers == layers
@@ -79,15 +93,7 @@ fn a_private_image_is_unpacked_with_the_clients_credentials_and_removed_as_usual
         check(node.record(image).await?, 3, "")?;
         node.wait_until_clean().await?;
         node.containerd.check_blobs(&image.blobs)?;
-        let served = node
-            .mirror
-            .metrics()
-            .await?
-            .sum("darner_served_bytes_total", "");
-        ensure!(
-            served < image.bytes() as f64 * 1.05,
-            "containerd has fetched a layer too"
-        );
+        check_served_once(&node, image).await?;
         node.containerd
             .remove(image, &image.reference(NAME))
             .await?;
@@ -221,7 +227,7 @@ fn a_pull_goes_on_when_the_process_is_stuck_killed_or_missing() {
         let upstream = TestUpstream::serving(scene, &content).await?;
         let mut node = UnpackingNode::start(scene, &upstream, release, "").await?;
         for (signal, name, reason) in [
-            (Signal::KILL, "killed", "has failed"),
+            (Signal::KILL, "killed", "see the log"),
             (Signal::STOP, "stuck", "does not respond"),
         ] {
             let slow = slow_image(&content, name);
@@ -272,6 +278,65 @@ fn a_download_slot_stays_free_and_cancelled_pulls_leave_nothing() {
         node.wait_until_clean().await?;
         upstream.throttle(None);
         check(node.pull(&slow[0]).await?, 1, "")
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_restart_of_containerd_leaves_nothing_and_a_stop_of_darner_loses_no_layer() {
+    on_each_release("unpack_restarts", async |scene, release| {
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
+        let [cut, finished] = ["a", "b"].map(|name| slow_image(&content, name));
+        upstream.throttle(SLOW);
+        let mut pull = node.containerd.ctr()?;
+        pull.args([
+            "--namespace=k8s.io",
+            "images",
+            "pull",
+            "--hosts-dir=/etc/containerd/certs.d",
+            &cut.reference(NAME),
+        ]);
+        let pull = TestProcess::start("ctr", pull, &scene.path("ctr.log"))?;
+        node.wait_for_own("content active", 1).await?;
+        let node = node.restart_containerd().await?;
+        drop(pull);
+        node.wait_until_clean().await?;
+
+        // containerd has no other source than the mirror.
+        let reference = finished.reference(NAME);
+        let stop = async {
+            wait::until_true("the layer's request", || {
+                !upstream
+                    .request_log()
+                    .of_blob(&finished.blobs[0].digest)
+                    .is_empty()
+            })
+            .await?;
+            node.mirror.signal(Signal::TERM)?;
+            node.unpacker
+                .signal(Signal::TERM)
+                .map(|()| upstream.throttle(None))
+        };
+        tokio::try_join!(node.containerd.pull(&reference), stop).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_layer_that_is_left_to_containerd_is_fetched_once() {
+    on_each_release("unpack_unusual", async |scene, release| {
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
+        let layers = [
+            GeneratedLayer::file("a", 1),
+            GeneratedLayer::file("a/../b", 12 << 20),
+        ];
+        let image = ImageMaker::new(&content, "test/app").push("1", &layers);
+        check(node.pull(&image).await?, 1, "a name contains")?;
+        check_served_once(&node, &image).await
     });
 }
 

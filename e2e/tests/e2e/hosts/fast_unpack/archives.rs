@@ -12,7 +12,7 @@ use tar::{Builder, EntryType, Header};
 const CAPABILITY: &[u8] = b"\x01\0\0\x02\0\x20\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 /// Gives the user 7 all permissions.
 const ACL: &[u8] = b"\x02\0\0\0\x01\0\x07\0\xff\xff\xff\xff\x02\0\x07\0\x07\0\0\0\x04\0\x05\0\xff\xff\xff\xff\x10\0\x07\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
-const RECORDS: [(&str, &[u8]); 10] = [
+const RECORDS: [(&str, &[u8]); 11] = [
     ("SCHILY.xattr.user.text", b"two\nlines"),
     ("SCHILY.xattr.user.text", b""),
     ("SCHILY.xattr.user.other", b"\0"),
@@ -21,6 +21,7 @@ const RECORDS: [(&str, &[u8]); 10] = [
     ("SCHILY.xattr.com.example.unknown", b"1"),
     ("mtime", b"1234567890.1234567891"),
     ("atime", b"1500000000.5"),
+    ("mtime", b"-315619200.5"),
     ("uid", b"3000000000"),
     ("comment", b"ignored"),
 ];
@@ -132,6 +133,10 @@ impl LayerDice {
         header.set_uid(self.pick(&[0, 0, 1000, 1 << 30]));
         header.set_gid(self.pick(&[0, 0, 50]));
         header.set_mtime(self.pick(&[0, 1_000_000_000, 1_600_000_000]));
+        if self.bytes.next() < Some(10) {
+            // A second before 1970.
+            header.as_old_mut().mtime = [0xff; 12];
+        }
         header.set_device_major(self.pick(&[0, 240, 4000]))?;
         header.set_device_minor(self.pick(&[0, 3, 70_000]))?;
         let size = if kind == Regular {

@@ -103,6 +103,14 @@ impl UnpackingNode {
         Ok(())
     }
 
+    pub(super) async fn restart_containerd(self) -> Result<Self> {
+        drop(self.containerd);
+        Ok(Self {
+            containerd: self.host.start().await?,
+            ..self
+        })
+    }
+
     pub(super) async fn pull(&self, image: &TestImage) -> Result<FastUnpack> {
         self.containerd.pull(&image.reference(NAME)).await?;
         self.record(image).await
