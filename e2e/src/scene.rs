@@ -4,11 +4,13 @@ mod admission;
 
 use std::collections::HashSet;
 use std::fs;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::FutureExt as _;
 use memchr::memmem;
 use parking_lot::Mutex;
 
@@ -63,8 +65,14 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         let scene = Scene { directory, images };
         let started = Instant::now();
         let test_result = runtime.block_on(async {
-            let limited = tokio::time::timeout(limit, test(&scene)).await;
-            limited.unwrap_or_else(|_| Err(anyhow!("not done after {limit:?}")))
+            let limited = tokio::time::timeout(
+                limit,
+                AssertUnwindSafe(Box::pin(test(&scene))).catch_unwind(),
+            )
+            .await;
+            limited
+                .map_err(|_| anyhow!("not done after {limit:?}"))?
+                .map_err(|_| anyhow!("the test has panicked"))?
         });
         runtime.shutdown_timeout(SHUTDOWN_LIMIT);
         let seconds = started.elapsed().as_secs();

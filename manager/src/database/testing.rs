@@ -137,6 +137,13 @@ impl TestPostgresServer {
             darner_mock::report_skipped("PostgreSQL in /usr/lib/postgresql");
             return None;
         };
+        if !Command::new("whoami")
+            .output()
+            .is_ok_and(|it| it.status.success())
+        {
+            darner_mock::report_skipped("a user with a name, for PostgreSQL");
+            return None;
+        }
         Some(SERVER.get_or_init(|| {
             let (sender, receiver) = std::sync::mpsc::channel();
             // The server gets a signal when the thread that started it ends, so that thread never
