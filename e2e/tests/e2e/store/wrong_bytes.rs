@@ -134,7 +134,19 @@ fn damage_on_the_disk_reaches_no_client_of_models_or_files() {
             let (digest, middle) = (Digest::sha256(&right), right.len() / 2);
             // The damage is in the middle of the response, then in its first piece.
             for part in [0..right.len(), middle - 5..middle + 5] {
-                flip_bit(&stored_file(scene, &digest).await?)?;
+                let path = stored_file(scene, &digest).await?;
+                // The file has its name a moment before its download ends, and a download's clients get no second check.
+                wait::until("the end of the download", async || {
+                    let response = request()
+                        .ok()?
+                        .header("range", "bytes=0-0")
+                        .send()
+                        .await
+                        .ok()?;
+                    (response.headers().get("x-darner-source")? == "store").then_some(())
+                })
+                .await?;
+                flip_bit(&path)?;
                 let range = format!("bytes={}-{}", part.start, part.end - 1);
                 let got = read(request()?.header("range", range)).await;
                 ensure!(
