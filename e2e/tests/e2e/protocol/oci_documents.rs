@@ -111,6 +111,10 @@ impl Documents {
 }
 
 fn answer(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
+    // Otherwise an index would pass for the list of its own referrers.
+    if request.path.contains("/referrers/") {
+        return normal;
+    }
     let last = request.path.rsplit('/').next().filter(|it| !it.is_empty());
     let Some(found) = last.and_then(|last| DOCUMENTS.0.get(last)) else {
         return normal;
@@ -169,6 +173,15 @@ fn preheat_pull_and_removal_agree_on_the_image_in_nested_indexes() {
         ensure!(listed[0]["platform"] == "linux/amd64", "{listed}");
         let pulled = pull(scene, &node, "nested").await?;
         ensure!(file_commands::printed(&pulled) == *expected, "{pulled:?}");
+        let other_platform = DOCUMENTS.0["arm64"].digest.replace(':', "/");
+        ensure!(
+            !scene
+                .path("nested")
+                .join("blobs")
+                .join(other_platform)
+                .exists(),
+            "the pull has fetched another platform"
+        );
         let is_complete = async || {
             (run_json(scene, &["images", "nodes", &name]).ok()?[0]["complete"] == true)
                 .then_some(())
