@@ -17,8 +17,8 @@
 //! Other nodes then give up at their first failure. So later pulls do not wait again.
 
 mod connections;
-mod plan;
-mod request;
+pub(crate) mod plan;
+pub(crate) mod request;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,14 +42,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use connections::RelayConnections;
-pub(crate) use plan::{RelayPlan, RelayedSource};
-pub(crate) use request::{
-    BASES, MAX_MESSAGE, MAX_OFFERED_BASES, PATH, PING_PATH, PatchOffer, RelayRequest,
-    RelayRequestKind,
-};
+use request::{BASES, MAX_MESSAGE, PATH, PING_PATH, PatchOffer, RelayRequest};
 
-/// The relay answers within this time, whatever its registry does.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A ping costs about 3 KB, and shows the relay that the site is alive.
 const PING_INTERVAL: Duration = Duration::from_secs(3600);

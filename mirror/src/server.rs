@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use darner_mirror_http::ListenMetrics;
+use darner_mirror_http::{HttpListener, ListenMetrics};
 use darner_mirror_limits::bandwidth::Bandwidth;
 use darner_mirror_store::{ContentStore, ScrubSchedule, StoreError, StoreOptions};
 use darner_mirror_swarm::{PeerError, Peers, PortCheck, SwarmHandle};
@@ -16,67 +16,64 @@ use darner_proto::invalid::Invalid;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::config::ProcessCommand;
+use darner_service::directory::DirectoryError;
 use darner_service::directory::orders::Orders;
-use darner_service::directory::{Directory, DirectoryError};
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::ProcessIdentity;
 use darner_service::identity::local::LocalError;
 use darner_service::identity::signer::{SignerError, piece_signer};
-use darner_service::listener;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service_kubernetes::NodeCordon;
 use futures_util::future::OptionFuture;
-use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use crate::content::access::RandomKeyError;
 use crate::content::bases::SiteBases;
+use crate::content::blocked::Blocklist;
 use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::DownloadMetrics;
-use crate::content::downloads::{DownloadDependencies, Downloads, SiteRelay, StoreKind};
+use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
+use crate::content::files::FileService;
 use crate::content::holdings::{HeldImagesReporter, StoreScanner};
 use crate::content::imports::{
-    ImportReplicator, ImportSpreader, ImportsFile, ImportsFileError, KnownImports, listed_blobs,
+    ImportReplicator, ImportService, ImportSpreader, ImportsFile, ImportsFileError, KnownImports,
+    listed_blobs,
 };
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
+use crate::content::relayed::SiteRelay;
 use crate::content::removal::Remover;
 use crate::content::repair::Repair;
 use crate::content::runtime::RuntimeContent;
 use crate::content::runtime::images::RuntimeImageList;
-use crate::content::service::{ContentService, FileService, ImportService, PrivateContent};
+use crate::content::service::{ContentService, PrivateContent};
 use crate::content::sharing::offers::PrivateOffers;
 use crate::control::figures;
 use crate::control::preheat::Preheater;
 use crate::control::rules::AppliedRules;
-use crate::frontends::peers::hold_requests::MAX_HOLDS;
-use crate::frontends::peers::private::PrivatePieces;
-use crate::frontends::peers::upload_queue::UploadQueue;
-use crate::frontends::peers::{PeerListener, PeerServerState, PiecesMetrics};
+use crate::frontends::peers::PiecesMetrics;
 use crate::frontends::proxy::ProxyError;
 use crate::frontends::registry::{RegistryError, RuntimeRequests};
+use crate::relay::RelayClient;
+use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
 
 mod check;
 mod clients;
 mod cluster;
 mod keep_free;
+mod peers;
 mod private;
 mod relay;
 
 pub use check::{start_faults, start_warnings};
-use clients::{ClientListeners, ClientServices};
-use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
-use relay::RelayListener;
 
 /// A mirror or seed that is bound to its addresses.
 #[derive(Debug)]
 pub struct MirrorServer {
-    clients: ClientListeners,
-    pieces: PeerListener,
-    pieces_address: SocketAddr,
-    relay: Option<RelayListener>,
+    listeners: Vec<HttpListener>,
+    runtime_requests: RuntimeRequests,
     downloads: Downloads,
     pulls: PullRecorder,
     leases: mpsc::Receiver<(HostId, Lease)>,
@@ -94,6 +91,31 @@ pub struct MirrorServer {
     listening: ListenMetrics,
     part: HealthPart,
     shutdown: ProcessShutdown,
+}
+
+/// What the listeners call.
+struct NodeServices {
+    content: ContentService,
+    resolver: Resolver,
+    /// Those of the public store.
+    downloads: Downloads,
+    private: Option<PrivateContent>,
+    blocked: Blocklist,
+    files: FileService,
+    import_service: ImportService,
+    imports: Arc<ImportReplicator>,
+    /// `None` unless the node is part of a site.
+    relay: Option<RelayClient>,
+    pulls: PullRecorder,
+    scanner: StoreScanner,
+    health: ProcessHealth,
+    metrics: MetricsRegistry,
+}
+
+impl NodeServices {
+    fn private_store(&self) -> Option<&ContentStore> {
+        self.private.as_ref().map(PrivateContent::store)
+    }
 }
 
 /// What a mirror learns from the process that it is part of.
@@ -187,7 +209,7 @@ impl MirrorServer {
         let upstreams =
             upstreams(settings, process.authorities, metrics, shutdown)?.limited(bandwidth.clone());
         let signer = signer(settings)?;
-        let (listener, pieces_address) = listen_for_peers(settings).await?;
+        let (socket, pieces_address) = peers::bind(settings).await?;
         let me = host(settings, pieces_address, &signer).await?;
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
@@ -198,14 +220,19 @@ impl MirrorServer {
         let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
         let (swarm, leases) = SwarmHandle::start(me, schedulers, held, &identity, shutdown);
         let peers = Peers::new(&settings.node.id, &identity, shutdown)?;
+        let relay = relay::client(settings, health, metrics, shutdown);
+        let site = relay.clone().map(|client| SiteRelay {
+            client,
+            bases: SiteBases::new(&store, &known_imports, &upstreams, &swarm, &peers),
+            swarm: swarm.clone(),
+            shutdown: shutdown.clone(),
+        });
+        let pulls = PullRecorder::new(metrics);
         let parts = DownloadDependencies {
             store: store.clone(),
             kind: StoreKind::Public,
             upstreams: upstreams.clone(),
-            relay: relay::client(settings, health, metrics, shutdown).map(|client| SiteRelay {
-                client,
-                bases: SiteBases::new(&store, &known_imports, &upstreams, &swarm, &peers),
-            }),
+            source: site.map(|site| Arc::new(site) as _),
             swarm: swarm.clone(),
             peers: peers.clone(),
             buffers: Buffers::new(metrics),
@@ -215,17 +242,17 @@ impl MirrorServer {
             activity: Default::default(),
             signer: signer.clone(),
             metrics: DownloadMetrics::new(metrics),
-            pulls: PullRecorder::new(metrics),
+            observer: Arc::new(pulls.clone()),
             shutdown: shutdown.clone(),
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
-        health.add_check("cpu", parts.pulls.watch_cpu());
+        health.add_check("cpu", pulls.watch_cpu());
         health.add_check("upstreams", parts.upstreams.watch_connections());
         if settings.manager.address.is_none() {
             health.add_check("registry_reads", parts.upstreams.watch_reads());
         }
         PortCheck::start(&swarm, &peers, health, shutdown);
-        let private = PrivateContent::open(settings, &identity, &parts, offers, metrics).await?;
+        let private = private::open(settings, &identity, &parts, offers, metrics).await?;
         let downloads = Downloads::new(parts.clone());
         let spreader = ImportSpreader {
             known: known_imports.clone(),
@@ -244,86 +271,81 @@ impl MirrorServer {
         );
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let blocked = rules.blocked().clone();
-        let files = FileService::new(&downloads, private.as_ref(), blocked.clone());
         let import_service = ImportService::new(known_imports.clone(), &parts, blocked.clone());
         let content = ContentService::new(
             resolver.clone(),
             downloads.clone(),
             private.clone(),
-            blocked,
-            import_service.clone(),
+            blocked.clone(),
+            Arc::new(import_service.clone()),
             metrics,
         );
-        let repair = Repair::new(
-            &store,
-            private.as_ref().map(PrivateContent::store),
-            &content,
-            metrics,
-        );
-        directory.pulls().take_from(content.pulls().clone());
-        let scanner = StoreScanner::new(
-            &store,
-            private.as_ref().map(PrivateContent::store),
-            &known_imports,
-            content.pulls(),
-        );
-        let clients = ClientListeners::bind(
-            process.command,
-            settings,
-            ClientServices {
-                content: &content,
-                files: &files,
-                imports: &import_service,
-                health,
-            },
-            &parts,
-            &scanner,
-            &imports,
-            metrics,
-        )
-        .await?;
-        let serving = serving(
-            settings,
-            (&downloads, &parts),
-            &content,
-            resolver.clone(),
-            &imports,
-            pieces_metrics,
-        );
-        let for_nodes = private
-            .as_ref()
-            .map(|private| PrivatePieces::new(&serving, private));
-        let relay =
-            RelayListener::bind(settings, &content, &directory, health, metrics, shutdown).await?;
-        Ok(Self {
-            clients,
-            relay,
-            pieces: PeerListener::new(listener, identity, serving, for_nodes),
-            pieces_address,
+        directory.pulls().take_from(pulls.clone());
+        let node = NodeServices {
+            files: FileService::new(&downloads, private.as_ref(), blocked.clone()),
+            scanner: StoreScanner::new(
+                &store,
+                private.as_ref().map(PrivateContent::store),
+                &known_imports,
+                &pulls,
+            ),
+            content,
+            resolver,
             downloads,
-            pulls: parts.pulls,
+            private,
+            blocked,
+            import_service,
+            imports,
+            relay,
+            pulls,
+            health: health.clone(),
+            metrics: metrics.clone(),
+        };
+        let repair = Repair::new(&store, node.private_store(), &node.content, metrics);
+        let (mut listeners, runtime_requests) =
+            clients::bind(process.command, settings, &node).await?;
+        let server = peers::server(settings, identity, &node, pieces_metrics);
+        listeners.insert(
+            1,
+            HttpListener {
+                socket,
+                address: pieces_address,
+                server,
+            },
+        );
+        listeners.extend(relay::bind(settings, &node, &directory).await?);
+        Ok(Self {
+            listeners,
+            runtime_requests,
             leases,
             orders: directory.orders().clone(),
-            held_images_reporter: HeldImagesReporter::new(scanner, &directory),
+            remover: Remover::new(
+                store.clone(),
+                node.private_store().cloned(),
+                directory.orders().clone(),
+            ),
+            held_images_reporter: HeldImagesReporter::new(node.scanner, &directory),
             runtime: runtime(
                 settings,
                 health,
                 &store,
-                private.as_ref(),
-                resolver,
-                &content,
+                node.private.as_ref(),
+                node.resolver,
+                &node.content,
             ),
-            remover: remover(&store, private.as_ref(), &directory),
-            imports,
-            store,
-            private,
-            swarm,
             preheat: Preheater::new(
-                content,
-                files,
+                node.content,
+                node.files,
+                node.pulls.clone(),
                 upstreams,
                 settings.runtimes.unpacker.clone(),
             ),
+            downloads: node.downloads,
+            pulls: node.pulls,
+            imports: node.imports,
+            private: node.private,
+            store,
+            swarm,
             rules,
             repair,
             listening: ListenMetrics::new(metrics),
@@ -334,21 +356,19 @@ impl MirrorServer {
 
     /// The addresses by the names of their listeners.
     pub fn addresses(&self) -> Vec<(&'static str, SocketAddr)> {
-        let mut addresses = self.clients.addresses();
-        addresses.insert(1, ("pieces", self.pieces_address));
-        addresses.extend(self.relay.as_ref().map(|relay| ("relay", relay.address)));
-        addresses
+        self.listeners
+            .iter()
+            .map(|it| (it.server.name, it.address))
+            .collect()
     }
 
     pub fn runtime_requests(&self) -> RuntimeRequests {
-        self.clients.runtime_requests.clone()
+        self.runtime_requests.clone()
     }
 
     pub fn serve(self) {
         let Self {
-            clients,
-            pieces,
-            relay,
+            listeners,
             downloads,
             pulls,
             leases,
@@ -368,11 +388,9 @@ impl MirrorServer {
             shutdown,
             ..
         } = self;
-        clients.serve(&listening, &shutdown);
-        if let Some(relay) = relay {
-            relay.serve(&listening, &shutdown);
+        for listener in listeners {
+            listener.serve(&listening, &shutdown);
         }
-        shutdown.spawn(pieces.serve(listening));
         let leased = downloads
             .clone()
             .take_leases(leases, rules.blocked().clone());
@@ -438,16 +456,6 @@ fn runtime(
     Some((content, images, part))
 }
 
-/// Removes content from both stores on the manager's orders.
-fn remover(
-    store: &ContentStore,
-    private: Option<&PrivateContent>,
-    directory: &Directory,
-) -> Remover {
-    let private = private.map(|private| private.store().clone());
-    Remover::new(store.clone(), private, directory.orders().clone())
-}
-
 /// The registries of a mirror with these settings, before the manager adds its own.
 pub fn upstreams(
     settings: &Settings,
@@ -469,41 +477,6 @@ pub fn upstreams(
 fn signer(settings: &Settings) -> Result<Arc<PieceSigner>, MirrorStartError> {
     let signer = piece_signer(&settings.data_dir, settings.node.id.clone());
     signer.map(Arc::new).map_err(MirrorStartError::Identity)
-}
-
-async fn listen_for_peers(
-    settings: &Settings,
-) -> Result<(TcpListener, SocketAddr), MirrorStartError> {
-    let listen = settings.pieces.listen;
-    let failed = |source| MirrorStartError::Pieces { listen, source };
-    let listener = listener::bind(listen).await.map_err(failed)?;
-    let address = listener.local_addr().map_err(failed)?;
-    Ok((listener, address))
-}
-
-fn serving(
-    settings: &Settings,
-    (downloads, parts): (&Downloads, &DownloadDependencies),
-    content: &ContentService,
-    resolver: Resolver,
-    imports: &Arc<ImportReplicator>,
-    metrics: PiecesMetrics,
-) -> PeerServerState {
-    PeerServerState {
-        store: parts.store.clone(),
-        downloads: downloads.clone(),
-        resolver,
-        content: content.clone(),
-        files: parts.upstreams.files().clone(),
-        role: settings.mirror.role,
-        upload_queue: UploadQueue::open(settings.pieces.upload_slots, &parts.shutdown),
-        holds: Arc::new(Semaphore::new(MAX_HOLDS)),
-        bandwidth: parts.bandwidth.clone(),
-        metrics,
-        gossip: imports.spreader().gossip.clone(),
-        imports: imports.clone(),
-        shutdown: parts.shutdown.clone(),
-    }
 }
 
 async fn open_store(

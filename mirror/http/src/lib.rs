@@ -1,5 +1,5 @@
-//! HTTP listeners: accept connections, and limit their number and duration. A [`Front`] answers
-//! the requests; [`sendfile`] sends the contents of files.
+//! HTTP listeners: accept connections, and limit their number and duration. The axum
+//! router of an [`HttpServer`] answers the requests; [`sendfile`] sends the contents of files.
 //!
 //! The listeners use hyper without `axum::serve`, because of `sendfile`. They use neither the limits nor the timeouts
 //! of tower: those end with a response's headers, and a mirror's must last until the body is sent.
@@ -9,6 +9,7 @@ mod head_limits;
 mod metrics;
 mod multiplexed;
 mod sendfile;
+mod server;
 #[cfg(test)]
 mod tests;
 mod timeouts;
@@ -23,15 +24,12 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use darner_service::identity::local::LocalTlsServer;
-use darner_service::identity::relay::RelayKeys;
 use darner_service::identity::{
-    AcceptedCallers, PeerCaller, PeerRole, PeerStream, ProcessIdentity, Protocol, TlsSessionId,
+    AcceptedCallers, PeerCaller, PeerRole, PeerStream, Protocol, TlsSessionId,
 };
 use darner_service::listener::{AcceptError, ConnectionSlot, Listener, SlotInUse, SlotUsage};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceSpan};
-use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
@@ -42,11 +40,13 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
+use tower::ServiceExt as _;
 
 use metrics::ConnectionRefusal;
 pub use metrics::ListenMetrics;
 pub use sendfile::BodyOutlet;
 use sendfile::PlainConnection;
+pub use server::{HttpListener, HttpServer, ListenerSecurity};
 use timeouts::{ConnectionActivity, HEAD_TIMEOUT, HeldResource, ResponseInProgress, TimedStream};
 
 /// A saturated listener refuses connections all the time; the metrics count each.
@@ -81,82 +81,25 @@ impl ClientConnection {
     }
 }
 
-/// The name and the limits of one listener.
-#[derive(Debug, Clone, Copy)]
-pub struct FrontOptions {
-    /// The name in metrics and logs.
-    pub name: &'static str,
-    /// A further connection replaces an idle one. If none is idle it is closed, so that its client falls back to another
-    /// source.
-    pub max_connections: usize,
-    /// A client that reads nothing for this long is disconnected.
-    pub stall_timeout: Duration,
-    /// Limit on unsent bytes in the socket buffer; `None` for the system's default.
-    pub max_unsent_bytes: Option<u32>,
-}
-
-pub type PendingResponse = BoxFuture<'static, Response<Body>>;
-
-/// Answers the requests of one listener. It is used as a trait object, so that the HTTP server is compiled once for all.
-pub trait Front: Send + Sync + 'static {
-    fn options(&self) -> FrontOptions;
-
-    /// This node's identity, if only members of the cluster may connect.
-    fn members(&self) -> Option<&ProcessIdentity> {
-        None
-    }
-
-    /// A relay's keys, if only its sites may connect.
-    fn sites(&self) -> Option<&RelayKeys> {
-        None
-    }
-
-    /// The certificate for other clients, if they may use TLS.
-    fn tls(&self) -> Option<&LocalTlsServer> {
-        None
-    }
-
-    /// Whether clients without TLS are served.
-    fn accepts_plain_http(&self) -> bool {
-        true
-    }
-
-    /// The name of the request's span, after its method; `None` if it gets no span. Called only if traces are on.
-    fn operation(&self, _request: &Request<Incoming>) -> Option<&'static str> {
-        Some(self.options().name)
-    }
-
-    /// Completes when clients need no further request to finish what they have begun. A process that drains keeps the
-    /// listener and its connections open until then.
-    fn finished(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
-    /// Answers one request, which has [`PeerCaller`], `Option<TlsSessionId>` and [`ClientAddress`] as extensions. Content from files
-    /// goes to `outlet`. The front itself must limit the time for reading the request's body.
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse;
-}
-
-async fn closing(front: &dyn Front, shutdown: &ProcessShutdown) {
+async fn closing(server: &HttpServer, shutdown: &ProcessShutdown) {
     shutdown.draining().await;
     tokio::select! {
-        () = front.finished() => {}
+        () = (server.finished)() => {}
         () = shutdown.cancelled() => {}
     }
 }
 
-/// Accepts connections until the process drains and the front has finished. Open connections continue as tasks of `shutdown`.
-pub async fn accept(
+/// Accepts connections until the process drains and the server has finished. Open connections continue as tasks of `shutdown`.
+async fn accept(
     listener: TcpListener,
-    front: Arc<dyn Front>,
+    server: Arc<HttpServer>,
     metrics: ListenMetrics,
     shutdown: ProcessShutdown,
 ) {
-    let options = front.options();
-    let listener = match Listener::new(listener, options.max_connections) {
+    let listener = match Listener::new(listener, server.max_connections) {
         Ok(listener) => listener,
         Err(error) => {
-            return tracing::error!(listener = options.name, %error, "cannot accept connections");
+            return tracing::error!(listener = server.name, %error, "cannot accept connections");
         }
     };
     let copies = buffered_body::BufferPool::default();
@@ -164,7 +107,7 @@ pub async fn accept(
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = closing(&*front, &shutdown) => return,
+            () = closing(&server, &shutdown) => return,
         };
         let (stream, slot, from) = match accepted {
             Ok(accepted) => accepted,
@@ -173,15 +116,15 @@ pub async fn accept(
                     AcceptError::Full => ConnectionRefusal::TooMany,
                     AcceptError::System(_) => ConnectionRefusal::Accept,
                 };
-                metrics.refused(options.name, refusal);
+                metrics.refused(server.name, refusal);
                 if Instant::now() >= next_warning {
                     next_warning = Instant::now() + WARNING_INTERVAL;
-                    tracing::warn!(listener = options.name, limit = options.max_connections, %error, "accepting a connection failed");
+                    tracing::warn!(listener = server.name, limit = server.max_connections, %error, "accepting a connection failed");
                 }
                 continue;
             }
         };
-        let (front, metrics, ending) = (front.clone(), metrics.clone(), shutdown.clone());
+        let (server, metrics, ending) = (server.clone(), metrics.clone(), shutdown.clone());
         let copies = copies.clone();
         shutdown.spawn(async move {
             let replaced = slot.replaced();
@@ -190,7 +133,7 @@ pub async fn accept(
                 slot: Some(slot),
             };
             tokio::select! {
-                () = connection(stream, client, front, copies, metrics, ending) => {}
+                () = connection(stream, client, server, copies, metrics, ending) => {}
                 () = replaced => {}
             }
         });
@@ -200,20 +143,21 @@ pub async fn accept(
 async fn connection(
     stream: TcpStream,
     client: ClientConnection,
-    front: Arc<dyn Front>,
+    server: Arc<HttpServer>,
     copies: buffered_body::BufferPool,
     metrics: ListenMetrics,
     shutdown: ProcessShutdown,
 ) {
-    let options = front.options();
-    let _connected = metrics.connection(options.name);
+    let _connected = metrics.connection(server.name);
     tune(&stream, client.address);
-    if let Some(max_unsent) = options.max_unsent_bytes
+    if let Some(max_unsent) = server.max_unsent_bytes
         && let Err(error) = SockRef::from(&stream).set_tcp_notsent_lowat(max_unsent)
     {
         tracing::debug!(%error, "cannot limit unsent bytes in a socket buffer");
     }
-    if let Some(identity) = front.members().filter(|identity| identity.is_secure()) {
+    if let ListenerSecurity::Members(identity) = &server.security
+        && identity.is_secure()
+    {
         let accepted = tokio::select! {
             accepted = identity.accept(stream, Protocol::AnyHttp, AcceptedCallers::Known, PeerRole::NODES) => accepted,
             () = shutdown.draining() => return,
@@ -221,25 +165,27 @@ async fn connection(
         let Ok(stream) = accepted else { return };
         let outlet = BodyOutlet::of_bytes(copies);
         if stream.is_http2() {
-            let serving = multiplexed::serve(stream, outlet, client, front, shutdown);
+            let serving = multiplexed::serve(stream, outlet, client, server, shutdown);
             // Boxed, so that other connections need no memory for its state.
             return Box::pin(serving).await;
         }
         let caller = ConnectedCaller::of(&stream);
-        return serve(stream, outlet, caller, client, front, shutdown).await;
+        return serve(stream, outlet, caller, client, server, shutdown).await;
     }
     let mut first = [0];
     let peeked = tokio::select! {
         peeked = timeout(HEAD_TIMEOUT, stream.peek(&mut first)) => peeked,
-        () = closing(&*front, &shutdown) => return,
+        () = closing(&server, &shutdown) => return,
     };
     match peeked {
         Ok(Ok(1)) if first[0] == TLS_HANDSHAKE => {
-            let accepted = match (front.sites(), front.tls()) {
-                (Some(keys), _) => Box::pin(keys.accept(stream)).await,
-                (None, Some(tls)) => tls.accept(stream).await,
-                (None, None) => {
-                    metrics.refused(options.name, ConnectionRefusal::Tls);
+            let accepted = match &server.security {
+                ListenerSecurity::Sites(keys) => Box::pin(keys.accept(stream)).await,
+                ListenerSecurity::Tls(tls) | ListenerSecurity::TlsOrPlain(tls) => {
+                    tls.accept(stream).await
+                }
+                ListenerSecurity::Plain | ListenerSecurity::Members(_) => {
+                    metrics.refused(server.name, ConnectionRefusal::Tls);
                     return refuse(stream, NOT_TLS).await;
                 }
             };
@@ -251,20 +197,25 @@ async fn connection(
                         BodyOutlet::of_bytes(copies),
                         caller,
                         client,
-                        front,
+                        server,
                         shutdown,
                     )
                     .await;
                 }
                 Err(error) => {
-                    metrics.refused(options.name, ConnectionRefusal::Tls);
-                    tracing::debug!(listener = options.name, %error, "a TLS handshake failed");
+                    metrics.refused(server.name, ConnectionRefusal::Tls);
+                    tracing::debug!(listener = server.name, %error, "a TLS handshake failed");
                 }
             }
             return;
         }
-        Ok(Ok(1)) if !front.accepts_plain_http() => {
-            metrics.refused(options.name, ConnectionRefusal::Plain);
+        Ok(Ok(1))
+            if matches!(
+                server.security,
+                ListenerSecurity::Sites(_) | ListenerSecurity::Tls(_)
+            ) =>
+        {
+            metrics.refused(server.name, ConnectionRefusal::Plain);
             return refuse(stream, NOT_PLAIN).await;
         }
         Ok(Ok(1)) => {}
@@ -278,7 +229,7 @@ async fn connection(
         outlet,
         ConnectedCaller::PLAIN,
         client,
-        front,
+        server,
         shutdown,
     )
     .await;
@@ -308,7 +259,7 @@ impl ConnectedCaller {
 /// Serves a connection that is tunnelled in another.
 pub async fn serve_within(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    front: Arc<dyn Front>,
+    server: Arc<HttpServer>,
     shutdown: ProcessShutdown,
 ) {
     let outlet = BodyOutlet::of_bytes(buffered_body::BufferPool::default());
@@ -321,7 +272,7 @@ pub async fn serve_within(
         outlet,
         ConnectedCaller::PLAIN,
         client,
-        front,
+        server,
         shutdown,
     )
     .await;
@@ -332,14 +283,13 @@ async fn serve(
     outlet: BodyOutlet,
     caller: ConnectedCaller,
     client: ClientConnection,
-    front: Arc<dyn Front>,
+    server: Arc<HttpServer>,
     shutdown: ProcessShutdown,
 ) {
-    let options = front.options();
     let (activity, address) = (client.activity(), client.address);
-    let stream = TimedStream::new(stream, activity.clone(), options.stall_timeout);
+    let stream = TimedStream::new(stream, activity.clone(), server.stall_timeout);
     let stream = TokioIo::new(stream.in_slot(client.slot));
-    let answering = front.clone();
+    let answering = server.clone();
     let service = service_fn(move |request| {
         let caller = caller.clone();
         respond(
@@ -360,7 +310,7 @@ async fn serve(
     let mut serving = std::pin::pin!(serving);
     let served = tokio::select! {
         served = serving.as_mut() => served,
-        () = closing(&*front, &shutdown) => {
+        () = closing(&server, &shutdown) => {
             serving.as_mut().graceful_shutdown();
             tokio::select! {
                 served = serving => served,
@@ -370,19 +320,21 @@ async fn serve(
         }
     };
     if let Err(error) = served {
-        tracing::debug!(listener = options.name, %error, "a connection failed");
+        tracing::debug!(listener = server.name, %error, "a connection failed");
     }
 }
 
-/// Has `front` answer one request of a connection.
+/// Has `server` answer one request of a connection.
 fn respond(
-    front: Arc<dyn Front>,
-    mut request: Request<Incoming>,
+    server: Arc<HttpServer>,
+    request: Request<Incoming>,
     outlet: &BodyOutlet,
     caller: ConnectedCaller,
     address: ClientAddress,
     activity: &ConnectionActivity,
 ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> + Send + use<> {
+    let mut request = request.map(Body::new);
+    request.extensions_mut().insert(outlet.for_request());
     request.extensions_mut().insert(caller.identity);
     request.extensions_mut().insert(caller.session);
     request.extensions_mut().insert(address);
@@ -395,12 +347,12 @@ fn respond(
     {
         slot.becomes_tunnel();
     }
-    let (outlet, activity) = (outlet.for_request(), activity.clone());
+    let activity = activity.clone();
     async move {
-        let span = server_span(front.as_ref(), &request);
+        let span = server_span(server.as_ref(), &request);
         let mut response = match head_limits::refusal(&request) {
             Some(refusal) => refusal,
-            None => span.scope(front.answer(request, outlet)).await,
+            None => span.scope(server.routes.clone().oneshot(request)).await?,
         };
         span.status(response.status());
         let until_sent = response.extensions_mut().remove::<UntilSent>();
@@ -414,8 +366,15 @@ fn respond(
     }
 }
 
-fn server_span(front: &dyn Front, request: &Request<Incoming>) -> TraceSpan {
-    match traces::is_on().then(|| front.operation(request)).flatten() {
+fn server_span(server: &HttpServer, request: &Request<Body>) -> TraceSpan {
+    match traces::is_on()
+        .then(|| {
+            server
+                .operation
+                .map_or(Some(server.name), |name_of| name_of(request))
+        })
+        .flatten()
+    {
         Some(operation) => TraceSpan::server(request.method(), operation, request.headers()),
         None => TraceSpan::default(),
     }

@@ -9,7 +9,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
-use super::{BodyOutlet, ClientConnection, ConnectedCaller, Front, respond};
+use super::{BodyOutlet, ClientConnection, ConnectedCaller, HttpServer, respond};
 
 /// A child has one stream open for each content that it downloads, and may cancel them all at once.
 const MAX_STREAMS: u32 = 1024;
@@ -22,10 +22,9 @@ pub(super) async fn serve(
     stream: PeerStream,
     outlet: BodyOutlet,
     client: ClientConnection,
-    front: Arc<dyn Front>,
+    server: Arc<HttpServer>,
     shutdown: ProcessShutdown,
 ) {
-    let options = front.options();
     let (activity, address, caller) = (
         client.activity(),
         client.address,
@@ -33,12 +32,12 @@ pub(super) async fn serve(
     );
     let service = service_fn(|request| {
         let caller = caller.clone();
-        respond(front.clone(), request, &outlet, caller, address, &activity)
+        respond(server.clone(), request, &outlet, caller, address, &activity)
     });
     let serving = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
-        .keep_alive_interval(options.stall_timeout / 2)
-        .keep_alive_timeout(options.stall_timeout / 2)
+        .keep_alive_interval(server.stall_timeout / 2)
+        .keep_alive_timeout(server.stall_timeout / 2)
         .max_concurrent_streams(MAX_STREAMS)
         .max_pending_accept_reset_streams(MAX_STREAMS as usize)
         .max_header_list_size(MAX_HEAD_BYTES)
@@ -53,6 +52,6 @@ pub(super) async fn serve(
         }
     };
     if let Err(error) = served {
-        tracing::debug!(listener = options.name, %error, "a connection failed");
+        tracing::debug!(listener = server.name, %error, "a connection failed");
     }
 }

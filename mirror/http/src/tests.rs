@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 
+use axum::{Extension, Router};
 use darner_mirror_store::{ContentStore, StoreOptions, StoredContent};
 use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
@@ -29,44 +30,44 @@ struct Files {
     body_dropped: Arc<Notify>,
 }
 
-impl Front for Files {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "test",
-            max_connections: MAX_CONNECTIONS,
-            stall_timeout: Duration::from_secs(60),
+impl Files {
+    fn server(self) -> HttpServer {
+        let files = Arc::new(self);
+        let routes = Router::new().fallback(move |Extension(outlet), request| async move {
+            files.answer(request, outlet)
+        });
+        HttpServer {
             // A small buffer, so that unread data stays in the server.
             max_unsent_bytes: Some(64 << 10),
+            ..HttpServer::new("test", MAX_CONNECTIONS, routes)
         }
     }
 
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        Box::pin(async move {
-            if request.uri().path() == "/text" {
-                return Response::new(Body::from(TEXT));
-            }
-            let range = range_of(request.uri().path());
-            let mut length = range.end - range.start;
-            if request.uri().query() == Some("short") {
-                length -= 1;
-            }
-            let outlet = if self.as_bytes {
-                BodyOutlet::of_bytes(buffered_body::BufferPool::default())
-            } else {
-                outlet
-            };
-            let frames = outlet.body(self.content.clone().spans(range));
-            let body_dropped = BodyDropSignal(self.body_dropped.clone());
-            let body = StreamBody::new(frames.map(move |bytes| {
-                let _until = &body_dropped;
-                bytes.map(Frame::data)
-            }));
-            Response::builder()
-                .extension(UntilSent::new(self.until_sent.clone()))
-                .header("content-length", length)
-                .body(Body::new(body))
-                .unwrap()
-        })
+    fn answer(&self, request: Request<Body>, outlet: BodyOutlet) -> Response<Body> {
+        if request.uri().path() == "/text" {
+            return Response::new(Body::from(TEXT));
+        }
+        let range = range_of(request.uri().path());
+        let mut length = range.end - range.start;
+        if request.uri().query() == Some("short") {
+            length -= 1;
+        }
+        let outlet = if self.as_bytes {
+            BodyOutlet::of_bytes(buffered_body::BufferPool::default())
+        } else {
+            outlet
+        };
+        let frames = outlet.body(self.content.clone().spans(range));
+        let body_dropped = BodyDropSignal(self.body_dropped.clone());
+        let body = StreamBody::new(frames.map(move |bytes| {
+            let _until = &body_dropped;
+            bytes.map(Frame::data)
+        }));
+        Response::builder()
+            .extension(UntilSent::new(self.until_sent.clone()))
+            .header("content-length", length)
+            .body(Body::new(body))
+            .unwrap()
     }
 }
 
@@ -118,7 +119,7 @@ impl HttpTestServer {
         };
         shutdown.spawn(accept(
             listener,
-            Arc::new(front),
+            Arc::new(front.server()),
             ListenMetrics::default(),
             shutdown.clone(),
         ));

@@ -33,9 +33,10 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use super::lifetimes::GRANT_LIFETIME;
 use challenges::Challenges;
 use credentials::CredentialCache;
-use grants::{GRANT_LIFETIME, GrantKey, Grants};
+use grants::{GrantKey, Grants};
 use links::PrivateLinks;
 
 /// The grants, and the private content that they give access to. `Debug` shows neither keys nor

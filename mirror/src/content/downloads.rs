@@ -8,6 +8,7 @@
 
 pub mod buffers;
 mod child_hints;
+mod context;
 mod driver;
 mod fetch;
 pub mod follower;
@@ -16,6 +17,7 @@ mod intake;
 pub(crate) mod integrity;
 mod members;
 pub mod metrics;
+pub mod observer;
 mod parent;
 mod parted;
 pub(crate) mod pass_through;
@@ -23,10 +25,10 @@ mod place;
 mod priority;
 pub(crate) mod provenance;
 pub(crate) mod read;
-mod relayed;
 mod restore;
 mod scope;
 pub mod shared;
+pub mod source;
 mod throttle;
 pub(crate) mod waits;
 mod window;
@@ -55,73 +57,34 @@ use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
 use parking_lot::{Mutex, RwLock};
-use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use tokio::sync::{OnceCell, mpsc};
 use tokio_util::task::TaskTracker;
 
+use super::senders::unrecorded_senders;
 use crate::content::access::credentials::CredentialCache;
 use crate::content::blocked::Blocklist;
-use crate::content::pulls::{MeteredDownload, PullRecorder};
 use buffers::Buffers;
 use child_hints::ChildHints;
-use driver::{DownloadContext, DownloadInbox, DownloadStart};
+use context::DownloadContext;
+use driver::{DownloadInbox, DownloadStart};
 pub use follower::DownloadFollower;
 pub use intake::UpstreamIntake;
 use integrity::IntegrityState;
 use members::SwarmMembers;
 use metrics::DownloadMetrics;
+use observer::{DownloadObserver, ObservedDownload};
 pub(crate) use parted::{PartRequest, PartedFetches};
 pub(crate) use place::PiecePlace;
 pub use priority::ClientActivity;
-use relayed::RelayedDownload;
-pub use relayed::SiteRelay;
+use shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
+use source::BlobSource;
+
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
-use shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
 pub(crate) use window::PieceWindow;
 
 /// How many contents with a digest mismatch are remembered.
 const MAX_MISMATCHED: usize = 256;
-
-/// Where bytes came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum ServedFrom {
-    Store,
-    Peer,
-    Seed,
-    Upstream,
-}
-
-impl ServedFrom {
-    /// The source label for bytes from `host`.
-    fn of(host: &Host) -> Self {
-        match host.role {
-            Role::Seed => Self::Seed,
-            Role::Mirror | Role::Scheduler => Self::Peer,
-        }
-    }
-
-    /// The value of the `X-Darner-Source` header.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Store => "store",
-            Self::Peer => "peer",
-            Self::Seed => "seed",
-            Self::Upstream => "upstream",
-        }
-    }
-}
-
-impl From<ByteSource> for ServedFrom {
-    fn from(source: ByteSource) -> Self {
-        match source {
-            ByteSource::Store => Self::Store,
-            ByteSource::SameZone | ByteSource::OtherZone => Self::Peer,
-            ByteSource::Seed | ByteSource::SeedOtherZone => Self::Seed,
-            ByteSource::Registry | ByteSource::Patch => Self::Upstream,
-        }
-    }
-}
 
 /// The source of the bytes that `parent` sends to `node`.
 fn source_of(parent: &Host, node: &Host) -> ByteSource {
@@ -131,12 +94,6 @@ fn source_of(parent: &Host, node: &Host) -> ByteSource {
         (Role::Seed, true) => ByteSource::SeedOtherZone,
         (_, false) => ByteSource::SameZone,
         (_, true) => ByteSource::OtherZone,
-    }
-}
-
-impl EncodeLabelValue for ServedFrom {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), std::fmt::Error> {
-        self.as_str().encode(encoder)
     }
 }
 
@@ -193,7 +150,7 @@ impl StoreKind {
     }
 
     /// The credentials of clients; `None` for the public store.
-    pub(in crate::content) fn client_credentials(&self) -> Option<&CredentialCache> {
+    pub(crate) fn client_credentials(&self) -> Option<&CredentialCache> {
         match self {
             Self::Public => None,
             Self::Private(credentials) => Some(credentials),
@@ -207,7 +164,7 @@ pub struct DownloadDependencies {
     pub kind: StoreKind,
     pub upstreams: Upstreams,
     /// `None` unless the node is part of a site.
-    pub relay: Option<SiteRelay>,
+    pub source: Option<Arc<dyn BlobSource>>,
     /// Finds other nodes that hold the content.
     pub swarm: SwarmHandle,
     /// The client for requests to other nodes.
@@ -223,7 +180,7 @@ pub struct DownloadDependencies {
     /// Signs the piece hashes that this node computes.
     pub signer: Arc<PieceSigner>,
     pub metrics: DownloadMetrics,
-    pub(crate) pulls: PullRecorder,
+    pub observer: Arc<dyn DownloadObserver>,
     pub shutdown: ProcessShutdown,
 }
 
@@ -263,15 +220,15 @@ impl Downloads {
         }
     }
 
-    pub(in crate::content) fn parts(&self) -> &DownloadDependencies {
+    pub(crate) fn parts(&self) -> &DownloadDependencies {
         &self.inner.parts
     }
 
     /// Begins to measure a download.
-    fn measure(&self, digest: Digest, origin: Option<&ContentOrigin>) -> MeteredDownload {
+    fn measure(&self, digest: Digest, origin: Option<&ContentOrigin>) -> Box<dyn ObservedDownload> {
         let parts = self.parts();
         parts
-            .pulls
+            .observer
             .begin_download(digest, parts.kind.is_private(), origin)
     }
 
@@ -632,7 +589,7 @@ impl Downloads {
         if !shared.own_pieces.lock().is_empty() {
             shared
                 .provenance
-                .add_source(&provenance::unrecorded_senders(&self.parts().store, digest));
+                .add_source(&unrecorded_senders(&self.parts().store, digest));
         }
         let place = PiecePlace::File(shared.clone());
         let (context, inbox) = self.context(scope, shared.progress.clone(), place, meter);
@@ -650,7 +607,7 @@ impl Downloads {
         scope: &DownloadScope,
         shared: Arc<DownloadProgress>,
         place: PiecePlace,
-        meter: MeteredDownload,
+        meter: Box<dyn ObservedDownload>,
     ) -> (DownloadContext, DownloadInbox) {
         let parts = &self.inner.parts;
         let digest = shared.digest;
@@ -658,8 +615,8 @@ impl Downloads {
         let follows_mismatch = self.inner.mismatched.lock().contains(&digest);
         shared.view().follows_mismatch = follows_mismatch;
         // Without a key, no access can be proved.
-        let has_relay = !follows_mismatch && !matches!(scope, DownloadScope::Node);
-        let relay = parts.relay.clone().filter(|_| has_relay);
+        let uses_source = !follows_mismatch && !matches!(scope, DownloadScope::Node);
+        let source = parts.source.as_ref().filter(|_| uses_source);
         let (events, incoming) = mpsc::channel(driver::EVENTS);
         let (stops, stopped) = mpsc::channel(1);
         let priority = SharedPriority::default();
@@ -672,7 +629,7 @@ impl Downloads {
             stops,
             // The upstream reader applies the limits itself, so that the download knows when it is throttled.
             upstreams: parts.upstreams.clone().limited(unlimited).for_download(),
-            relayed: relay.map(RelayedDownload::new).map(Arc::new),
+            sourced: source.map(|it| it.begin()),
             store: parts.store.clone(),
             swarm: parts.swarm.clone(),
             peers: scope.client(&parts.peers),

@@ -2,7 +2,6 @@
 //! each change. [`darner_service::directory::holdings`] decides what to send and when.
 
 mod disk;
-mod manifest;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -30,16 +29,14 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
 use crate::content::imports::{self, KnownImports};
 use crate::content::names::MAX_MANIFEST;
 use crate::content::own_thread::on_own_thread;
 use crate::content::pulls::PullRecorder;
-pub(crate) use manifest::HeldManifest;
 
 /// Debounces changes, so that a pull causes only a few scans.
 const DEBOUNCE: Duration = Duration::from_secs(1);
-/// The platform that buildx gives to attestations, which are not runnable images.
-pub(super) const ATTESTATION_PLATFORM: &str = "unknown/unknown";
 /// The periodic scan finds changes that store nothing, such as a moved tag.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two reports of what fills the disk.

@@ -19,9 +19,11 @@
 mod discovery;
 mod file;
 mod holder;
+pub(crate) mod peer_routes;
 mod placement;
 mod replicator;
 mod risks;
+mod service;
 mod spreading;
 mod survey;
 #[cfg(test)]
@@ -40,6 +42,7 @@ use tokio::sync::{Mutex, watch};
 pub(crate) use discovery::{NodeGroup, announced_keys};
 pub use file::{IMPORTS_FILE, ImportsFile, ImportsFileError};
 pub(crate) use replicator::ImportReplicator;
+pub(crate) use service::ImportService;
 pub(crate) use spreading::ImportSpreader;
 pub(crate) use uploads::{ImportUploads, UploadError};
 
@@ -136,7 +139,7 @@ pub(crate) fn listed_blobs(lists: &ImportLists) -> ListedBlobs {
 }
 
 /// Imported images in the form of the store's records, for reports of what this node holds.
-pub(super) fn as_records(list: &ImportList) -> impl Iterator<Item = RepositoryRecords> {
+pub(crate) fn as_records(list: &ImportList) -> impl Iterator<Item = RepositoryRecords> {
     list.images().map(|image| {
         let manifests = image.contents.iter().filter(|it| it.is_manifest());
         let meaning = TagRecord {

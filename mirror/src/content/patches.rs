@@ -23,7 +23,7 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-pub(in crate::content) use file::PatchFile;
+pub(crate) use file::PatchFile;
 
 /// Patches that are being made, or wait for their layers.
 const MAX_PENDING: usize = 64;
@@ -34,17 +34,17 @@ const INDEXES_IN_USE: usize = 256 << 20;
 const CACHED_INDEXES: u64 = 96 << 20;
 const INDEX_LIFETIME: Duration = Duration::from_secs(600);
 
-pub(in crate::content) fn may_patch(size: u64) -> bool {
+pub(crate) fn may_patch(size: u64) -> bool {
     (MIN_LAYER..=MAX_LAYER).contains(&size)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::content) struct PatchKey {
+pub(crate) struct PatchKey {
     /// Another registry, or a public manifest, may only claim the target's digest.
-    pub(in crate::content) registry: RegistryName,
-    pub(in crate::content) is_private: bool,
-    pub(in crate::content) target: Digest,
-    pub(in crate::content) base: Vec<Digest>,
+    pub(crate) registry: RegistryName,
+    pub(crate) is_private: bool,
+    pub(crate) target: Digest,
+    pub(crate) base: Vec<Digest>,
 }
 
 /// The target and its base; `None` if they cannot be had.
@@ -90,13 +90,13 @@ impl Patches {
         }))
     }
 
-    pub(in crate::content) fn get(&self, key: &PatchKey) -> Option<Arc<PatchFile>> {
+    pub(crate) fn get(&self, key: &PatchKey) -> Option<Arc<PatchFile>> {
         let known = self.0.known.lock();
         Some(known.iter().find(|it| it.0 == *key)?.1.clone())
     }
 
     /// `None` while too many are pending.
-    pub(in crate::content) fn get_or_begin(
+    pub(crate) fn get_or_begin(
         &self,
         key: PatchKey,
         layers: PatchLayers,

@@ -1,6 +1,6 @@
 //! Keeps one record for each pull of an image or model, and totals of the node's traffic.
 //!
-//! A [`PullRequest`] measures one request, and a [`MeteredDownload`] one download. [`grouping`] (pure) joins requests into
+//! [`request`] measures one request, and [`meter`] one download. [`grouping`] (pure) joins requests into
 //! pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the metrics and the manager.
 //!
 //! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. The
@@ -34,15 +34,12 @@ use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
 use parking_lot::Mutex;
 
-pub(crate) use crate::content::downloads::waits::Bottleneck;
 use crate::content::downloads::waits::{NamedWaits, micros};
-pub(crate) use grouping::PullTarget;
 use grouping::{EndedPull, ManifestListing, PullGrouping};
+pub(crate) use meter::PreheatedContent;
 use meter::RecentMeters;
-pub(crate) use meter::{MeteredDownload, PreheatedContent};
 use metrics::PullMetrics;
 use request::OpenRequest;
-pub(crate) use request::{PullClient, PullRequest};
 use starvation::CpuStarvation;
 use totals::NodeTotals;
 pub(crate) use unpack::RecordedUnpack;

@@ -13,7 +13,7 @@ use darner_proto::removal::Removal;
 use darner_service::directory::orders::Orders;
 use darner_service::shutdown::ProcessShutdown;
 
-use crate::content::holdings::HeldManifest;
+use super::held_manifest::HeldManifest;
 use crate::content::names::MAX_MANIFEST;
 
 #[cfg(test)]

@@ -27,9 +27,8 @@
 mod blocks;
 pub(crate) mod chunks;
 mod failed_names;
-pub(crate) mod files;
 mod holders;
-mod imports;
+mod image_source;
 mod listed;
 mod no_storage;
 mod open;
@@ -38,7 +37,6 @@ mod private;
 pub(crate) mod proofs;
 mod protection;
 mod referrers;
-pub(crate) mod relay;
 mod resolution;
 mod resolve;
 mod resolve_call;
@@ -52,14 +50,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_mirror_limits::bandwidth::BandwidthLimit;
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_store::{ContentStore, StoreError};
+use darner_mirror_store::{ContentStore, StoreError, StoredContent};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
-use darner_proto::name::{RegistryName, Repository, Tag};
+use darner_proto::name::Repository;
 use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::Semaphore;
 
+use super::served_from::ManifestBytes;
 use crate::content::access::challenges::Challenges;
 use crate::content::access::checker::AccessRequest;
 use crate::content::access::logins::ClientLogins;
@@ -68,12 +67,10 @@ use crate::content::blocked::Blocklist;
 pub(crate) use crate::content::blocked::ContentBlocked;
 use crate::content::downloads::pass_through::{PassThrough, PassThroughReason, PassThroughRequest};
 use crate::content::downloads::provenance::Provenance;
-use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
+use crate::content::downloads::{DownloadError, Downloads, OpenedContent};
 use crate::content::names::Resolver;
-use crate::content::pulls::PullRecorder;
 use failed_names::FailedNames;
-pub(crate) use files::FileService;
-pub(crate) use imports::ImportService;
+pub(crate) use image_source::ImageSource;
 pub(crate) use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub(crate) use private::PrivateContent;
@@ -98,7 +95,7 @@ struct ContentServiceInner {
     /// `None` if this node keeps no private content.
     private: Option<PrivateContent>,
     blocked: Blocklist,
-    imports: ImportService,
+    imports: Arc<dyn ImageSource>,
     /// Repositories for which an anonymous request was recently refused.
     not_public: LazyCache<Repository, ()>,
     /// Repositories in which a runtime has just resolved a name to private content.
@@ -134,14 +131,6 @@ pub(crate) struct Descriptor {
     _login: Option<Arc<WaitingLogin>>,
 }
 
-#[derive(Debug, Clone)]
-pub(crate) struct ManifestBytes {
-    pub(crate) media_type: String,
-    /// Checked against the digest. Empty for a `HEAD` of a private manifest that is not held.
-    pub(crate) bytes: Bytes,
-    pub(crate) from: ServedFrom,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Freshness {
     Current,
@@ -173,11 +162,7 @@ pub(crate) enum FetchError {
 impl Descriptor {
     /// Content that needs no permission: a file that its host has just described to the client, one that was put into
     /// the cluster, or a blob that the public store has held.
-    pub(in crate::content) fn public(
-        digest: Digest,
-        size: u64,
-        origin: Option<ContentOrigin>,
-    ) -> Self {
+    pub(crate) fn public(digest: Digest, size: u64, origin: Option<ContentOrigin>) -> Self {
         Self {
             digest,
             size,
@@ -193,7 +178,7 @@ impl Descriptor {
     }
 
     /// The same content, in the private store.
-    pub(in crate::content) fn into_private(self) -> Self {
+    pub(crate) fn into_private(self) -> Self {
         Self {
             is_private: true,
             proof: None,
@@ -230,7 +215,7 @@ impl ContentService {
         public: Downloads,
         private: Option<PrivateContent>,
         blocked: Blocklist,
-        imports: ImportService,
+        imports: Arc<dyn ImageSource>,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self(Arc::new(ContentServiceInner {
@@ -249,10 +234,6 @@ impl ContentService {
             used_names: Default::default(),
             decisions: DecisionMetrics::new(metrics),
         }))
-    }
-
-    pub(crate) fn pulls(&self) -> &PullRecorder {
-        &self.0.public.parts().pulls
     }
 
     /// Returns when the store holds the content. `limit` throttles the download while no client waits for it.
@@ -293,6 +274,16 @@ impl ContentService {
         self.0.public.parts().store.set_pinned(digests);
     }
 
+    /// Fetches the content, and opens its file if the caller may be sent those bytes.
+    pub(crate) async fn fetch_file(&self, content: &Descriptor) -> Option<StoredContent> {
+        self.fetch(content, None).await.ok()?;
+        self.may_send_stored(content).await.then_some(())?;
+        match self.find_or_download(content, None).await.ok()? {
+            OpenedContent::Stored(stored) => Some(stored),
+            OpenedContent::Arriving(_) | OpenedContent::Bypass => None,
+        }
+    }
+
     pub(crate) fn is_stored(&self, content: &Descriptor) -> bool {
         self.store_of(content).size_of(&content.digest).is_some()
     }
@@ -301,14 +292,6 @@ impl ContentService {
     pub(crate) fn downloaded_bytes(&self, content: &Descriptor) -> Option<u64> {
         let download = self.downloads_of(content).running(&content.digest)?;
         Some(download.held_bytes())
-    }
-
-    pub(crate) fn imported_tags(&self, repository: &Repository) -> Vec<Tag> {
-        self.0.imports.tags(repository)
-    }
-
-    pub(crate) fn has_imports_of(&self, registry: &RegistryName) -> bool {
-        self.0.imports.has_registry(registry)
     }
 
     /// Whether an anonymous request for the repository was refused a moment ago.

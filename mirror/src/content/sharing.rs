@@ -13,7 +13,6 @@
 //! scheduler of an earlier version takes the task for a file's, and first leases it to a seed, which declines.
 
 pub(crate) mod offers;
-pub(super) mod sample;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -37,8 +36,9 @@ use crate::content::access::credentials::CredentialCache;
 use crate::content::access::links::{PrivateLinks, PrivateReadPermit};
 use crate::content::downloads::read::{self, ReadError};
 use crate::content::downloads::{DownloadScope, Downloads};
+use crate::content::sample;
+use crate::content::sample::{MIN_SHARED_SIZE, SEARCHED_START};
 use offers::{PrivateOffer, PrivateOffers, SampleSource};
-use sample::{MIN_SHARED_SIZE, SEARCHED_START};
 
 /// How many keys of blobs are remembered, and for how long. With its key a node gets a blob during an outage.
 const MAX_KEYS: u64 = 10_000;
@@ -228,7 +228,7 @@ impl PrivateSharing {
 }
 
 /// `None` for a blob that has no usable sample.
-pub(in crate::content) async fn key_from_upstream(
+pub(crate) async fn key_from_upstream(
     upstreams: &Upstreams,
     credentials: Option<&CredentialCache>,
     repository: &Repository,
@@ -291,7 +291,7 @@ async fn read_window(
 }
 
 /// The key that a node derives from the repository's sample of this stored blob.
-pub(in crate::content) async fn key_of_stored(
+pub(crate) async fn key_of_stored(
     store: &ContentStore,
     repository: &Repository,
     blob: &StoredContent,

@@ -29,16 +29,18 @@ use darner_service::directory::orders::Orders;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service::unpacker::UnpackerConnection;
-use failure::PreheatError;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use pins::PinnedContent;
-use record::PreheatRecord;
-use resolve::PreheatContent;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::content::service::{ContentService, FileService};
+use crate::content::files::FileService;
+use crate::content::pulls::PullRecorder;
+use crate::content::service::ContentService;
+use failure::PreheatError;
+use pins::PinnedContent;
+use record::PreheatRecord;
+use resolve::PreheatContent;
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
 /// an order is no heavier than a pull.
@@ -52,6 +54,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Preheater {
     content: ContentService,
     files: FileService,
+    pulls: PullRecorder,
     upstreams: Upstreams,
     /// The socket of the unpacker.
     unpacker: PathBuf,
@@ -71,12 +74,14 @@ impl Preheater {
     pub(crate) fn new(
         content: ContentService,
         files: FileService,
+        pulls: PullRecorder,
         upstreams: Upstreams,
         unpacker: PathBuf,
     ) -> Self {
         Self {
             content,
             files,
+            pulls,
             upstreams,
             unpacker,
             pinned: Arc::default(),
@@ -153,7 +158,7 @@ impl Preheater {
         let (job, attempt) = (&order.id.job, order.id.attempt);
         tracing::info!(job, what = %order.target, attempt, "preheating");
         let running = |progress| record(progress, OrderOutcome::Running);
-        let pull = PreheatRecord::new(self.content.pulls(), order);
+        let pull = PreheatRecord::new(&self.pulls, order);
         let downloaded = self.download_all(order, limit, &pull, &running).await;
         let (mut progress, mut result) = match downloaded.inspect_err(|error| pull.fail(error)) {
             Ok(progress) => (progress, Ok(())),

@@ -5,12 +5,15 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use axum::Json;
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::request::Parts;
-use axum::http::{Method, Response, StatusCode};
+use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
+use axum::routing::get;
+use axum::{Json, Router};
 use darner_mirror_upstream::diagnosis::RegistryDescription;
 use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::name::Repository;
@@ -21,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use url::form_urlencoded;
 
-use crate::frontends::accounting::runtime_requests::RuntimeRequests;
-use crate::frontends::files::FileRefusal;
-use crate::frontends::records::OperatorToken;
+use super::operator::OperatorToken;
+use super::refusal::TextRefusal;
+use super::registry::RuntimeRequests;
 use crate::relay::RelayClient;
 
 /// Returns a [`MirrorDescription`].
@@ -114,10 +117,6 @@ pub(crate) struct DiagnosisFront {
     checks: Semaphore,
 }
 
-pub(crate) fn is_ours(path: &str) -> bool {
-    matches!(path, DESCRIPTION_PATH | CHECK_PATH | RELAY_CHECK_PATH)
-}
-
 impl DiagnosisFront {
     pub(crate) fn new(
         settings: HostSettings,
@@ -136,54 +135,60 @@ impl DiagnosisFront {
         }
     }
 
-    pub(crate) async fn serve(&self, request: Parts) -> Response<Body> {
-        self.answer(&request)
-            .await
-            .unwrap_or_else(FileRefusal::into_response)
+    pub(crate) fn routes(self) -> Router {
+        let only_get =
+            async || TextRefusal::new(StatusCode::METHOD_NOT_ALLOWED, "this path accepts only GET");
+        let routes = Router::new()
+            .route(DESCRIPTION_PATH, get(describe))
+            .route(RELAY_CHECK_PATH, get(check_relay))
+            .route(CHECK_PATH, get(check_image))
+            .method_not_allowed_fallback(only_get);
+        self.token.guard(routes.with_state(Arc::new(self)))
     }
+}
 
-    async fn answer(&self, request: &Parts) -> Result<Response<Body>, FileRefusal> {
-        self.token.admit(request)?;
-        if request.method != Method::GET {
-            return Err(FileRefusal::new(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "this path accepts only GET",
-            ));
-        }
-        if request.uri.path() == DESCRIPTION_PATH {
-            let description = MirrorDescription {
-                settings: self.settings.clone(),
-                registries: self.upstreams.describe(),
-                runtime_idle_seconds: self
-                    .runtime_requests
-                    .last()
-                    .map(|time| time.elapsed().unwrap_or_default().as_secs()),
-                relay: self.relay.as_ref().map(|it| it.address().to_owned()),
-            };
-            return Ok(Json(description).into_response());
-        }
-        if request.uri.path() == RELAY_CHECK_PATH {
-            let relay = self.relay.as_ref().ok_or_else(|| {
-                FileRefusal::new(StatusCode::NOT_FOUND, "this mirror has no relay")
-            })?;
-            let _permit = self.checks.acquire().await;
-            let fault = relay.check().await.err();
-            return Ok(Json(RelayCheck { fault }).into_response());
-        }
-        let image = image_in(request.uri.query().unwrap_or_default()).ok_or_else(|| {
-            FileRefusal::new(
-                StatusCode::BAD_REQUEST,
-                "ns, repository and reference must name an image",
-            )
-        })?;
-        let access = if self.token.is_in(request) {
-            Access::Configured
-        } else {
-            Access::Anonymous
-        };
-        let _permit = self.checks.acquire().await;
-        Ok(Json(self.upstreams.check(&image, access).await).into_response())
-    }
+async fn describe(State(front): State<Arc<DiagnosisFront>>) -> Json<MirrorDescription> {
+    let description = MirrorDescription {
+        settings: front.settings.clone(),
+        registries: front.upstreams.describe(),
+        runtime_idle_seconds: front
+            .runtime_requests
+            .last()
+            .map(|time| time.elapsed().unwrap_or_default().as_secs()),
+        relay: front.relay.as_ref().map(|it| it.address().to_owned()),
+    };
+    Json(description)
+}
+
+async fn check_relay(
+    State(front): State<Arc<DiagnosisFront>>,
+) -> Result<Json<RelayCheck>, TextRefusal> {
+    let relay = front
+        .relay
+        .as_ref()
+        .ok_or_else(|| TextRefusal::new(StatusCode::NOT_FOUND, "this mirror has no relay"))?;
+    let _permit = front.checks.acquire().await;
+    let fault = relay.check().await.err();
+    Ok(Json(RelayCheck { fault }))
+}
+
+async fn check_image(
+    State(front): State<Arc<DiagnosisFront>>,
+    request: Parts,
+) -> Result<Response<Body>, TextRefusal> {
+    let image = image_in(request.uri.query().unwrap_or_default()).ok_or_else(|| {
+        TextRefusal::new(
+            StatusCode::BAD_REQUEST,
+            "ns, repository and reference must name an image",
+        )
+    })?;
+    let access = if front.token.is_in(&request) {
+        Access::Configured
+    } else {
+        Access::Anonymous
+    };
+    let _permit = front.checks.acquire().await;
+    Ok(Json(front.upstreams.check(&image, access).await).into_response())
 }
 
 fn image_in(query: &str) -> Option<ImageName> {

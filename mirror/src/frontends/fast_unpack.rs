@@ -11,7 +11,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::middleware::{Next, from_fn_with_state};
 use bytes::Bytes;
 use darner_mirror_http::BodyOutlet;
 use darner_proto::digest::Digest;
@@ -28,9 +31,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
+use tower::ServiceExt as _;
 
 use crate::content::pulls::{PullRecorder, RecordedUnpack};
-use crate::frontends::registry::RegistryFront;
 
 const CONFIG_TYPES: [&str; 2] = ["application/vnd.oci.image.config.v1+json", DOCKER_CONFIG];
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct FastUnpackFront {
     socket: PathBuf,
-    registry: Arc<RegistryFront>,
+    registry: Router,
     pulls: PullRecorder,
     /// The outcome of the last check.
     problem: Arc<Mutex<Option<UnpackProblem>>>,
@@ -71,7 +74,19 @@ impl From<io::Error> for UnpackProblem {
     }
 }
 
-pub(crate) fn asks_for_config<B>(request: &Request<B>) -> bool {
+async fn delay_config(
+    State(front): State<Arc<FastUnpackFront>>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
+    if asks_for_config(&request) {
+        front.serve_config(request.into_parts().0).await
+    } else {
+        next.run(request).await
+    }
+}
+
+fn asks_for_config(request: &Request<Body>) -> bool {
     let accepted = request
         .headers()
         .get(header::ACCEPT)
@@ -84,16 +99,17 @@ pub(crate) fn asks_for_config<B>(request: &Request<B>) -> bool {
 }
 
 impl FastUnpackFront {
+    /// Returns the routes of `registry` behind the layer that delays configs.
     pub(crate) fn start(
         socket: PathBuf,
-        registry: Arc<RegistryFront>,
+        registry: Router,
         pulls: PullRecorder,
         health: &ProcessHealth,
         shutdown: &ProcessShutdown,
-    ) -> Arc<Self> {
+    ) -> Router {
         let front = Arc::new(Self {
             socket,
-            registry,
+            registry: registry.clone(),
             pulls,
             problem: Arc::default(),
             shutdown: shutdown.clone(),
@@ -105,7 +121,7 @@ impl FastUnpackFront {
             })
         });
         shutdown.spawn(front.clone().keep_checking());
-        front
+        registry.layer(from_fn_with_state(front, delay_config))
     }
 
     /// The first check waits too, since both processes start together.
@@ -124,7 +140,7 @@ impl FastUnpackFront {
         }
     }
 
-    pub(crate) async fn serve_config(self: Arc<Self>, request: Parts) -> Response<Body> {
+    async fn serve_config(self: Arc<Self>, request: Parts) -> Response<Body> {
         let response = self.get(request.clone()).await;
         let length = response
             .headers()
@@ -207,12 +223,14 @@ impl FastUnpackFront {
         Some(())
     }
 
-    async fn get(&self, request: Parts) -> Response<Body> {
-        Box::pin(self.registry.serve(
-            Request::from_parts(request, Body::empty()),
-            &BodyOutlet::in_process(),
-        ))
-        .await
+    async fn get(&self, mut request: Parts) -> Response<Body> {
+        request.extensions.insert(BodyOutlet::in_process());
+        let Ok(response) = self
+            .registry
+            .clone()
+            .oneshot(Request::from_parts(request, Body::empty()))
+            .await;
+        response
     }
 
     async fn connect(&self, request: &UnpackRequest) -> io::Result<UnixStream> {

@@ -32,22 +32,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use axum::response::IntoResponse as _;
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::Upstreams;
 use darner_mirror_upstream::files::{Files, has_credentials};
-use darner_mirror_upstream::{UpstreamError, Upstreams};
 use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RouteTo;
-use darner_service::telemetry::with_causes;
 use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
+use super::accounting::RequestAccounting;
+use super::refusal::TextRefusal;
 use crate::content::downloads::ClientKind;
-use crate::content::service::files::FileVersion;
-use crate::content::service::{ContentBlocked, ContentService, Descriptor, FileService, OpenError};
+use crate::content::files::{FileService, FileVersion};
+use crate::content::service::{ContentBlocked, ContentService, Descriptor, OpenError};
 use crate::frontends::respond::conditions::wants_other_version;
 use crate::frontends::respond::{ContentCall, Reply, SOURCE, respond};
 use forward::{file_response_headers, remove_body_digests};
@@ -65,6 +67,7 @@ pub(crate) struct FileFront {
     upstreams: Upstreams,
     /// By the hash of a URL, the version of which a response broke off.
     cut_off: Arc<LazyCache<Digest, Digest>>,
+    accounting: Arc<RequestAccounting>,
     metrics: FileMetrics,
 }
 
@@ -82,68 +85,12 @@ pub(crate) struct FileRequest<'a> {
     pub(crate) deadline: Instant,
 }
 
-#[derive(Debug)]
-pub(crate) struct FileRefusal {
-    pub(crate) status: StatusCode,
-    pub(crate) message: String,
-}
-
-impl FileRefusal {
-    pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self {
-            status,
-            message: message.into(),
-        }
-    }
-
-    pub(crate) fn into_response(self) -> Response<Body> {
-        let mut response = Response::new(Body::from(format!("darner: {}\n", self.message)));
-        *response.status_mut() = self.status;
-        let text = HeaderValue::from_static("text/plain; charset=utf-8");
-        response.headers_mut().insert(header::CONTENT_TYPE, text);
-        response
-    }
-}
-
-impl From<ContentBlocked> for FileRefusal {
-    fn from(blocked: ContentBlocked) -> Self {
-        Self::new(StatusCode::FORBIDDEN, blocked.to_string())
-    }
-}
-
-impl From<UpstreamError> for FileRefusal {
-    fn from(error: UpstreamError) -> Self {
-        // Clients retry after 502, which cannot mend a missing route.
-        let status = if error.is_refused_by_routes() {
-            StatusCode::FORBIDDEN
-        } else {
-            StatusCode::BAD_GATEWAY
-        };
-        Self::new(status, with_causes(&error))
-    }
-}
-
-impl From<OpenError> for FileRefusal {
-    fn from(error: OpenError) -> Self {
-        let status = match error {
-            OpenError::Blocked => StatusCode::FORBIDDEN,
-            // Not 416, which curl and wget take for a complete file.
-            OpenError::CannotResume => StatusCode::CONFLICT,
-            OpenError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
-            OpenError::NotStorable(_)
-            | OpenError::Mismatch
-            | OpenError::NoSource
-            | OpenError::Upstream(_) => StatusCode::BAD_GATEWAY,
-        };
-        Self::new(status, error.to_string())
-    }
-}
-
 impl FileFront {
     pub(crate) fn new(
         content: &ContentService,
         files: &FileService,
         upstreams: &Upstreams,
+        accounting: Arc<RequestAccounting>,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self {
@@ -151,6 +98,7 @@ impl FileFront {
             files: files.clone(),
             upstreams: upstreams.clone(),
             cut_off: Arc::new(LazyCache::expiring(MAX_CUT_OFF, CUT_OFF_TTL)),
+            accounting,
             metrics: FileMetrics::new(metrics),
         }
     }
@@ -181,7 +129,7 @@ impl FileFront {
         passed.unwrap_or_else(|refusal| self.refused(request, refusal))
     }
 
-    fn refused(&self, request: &FileRequest<'_>, refusal: FileRefusal) -> Response<Body> {
+    fn refused(&self, request: &FileRequest<'_>, refusal: TextRefusal) -> Response<Body> {
         self.metrics.answered(match refusal.status {
             StatusCode::FORBIDDEN => FileOutcome::Refused,
             _ => FileOutcome::Failed,
@@ -196,9 +144,9 @@ impl FileFront {
         otherwise: RouteTo,
         body: Option<Body>,
         outlet: &BodyOutlet,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let checked = self.hosts().check(request.url);
-        checked.map_err(|error| FileRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
+        checked.map_err(|error| TextRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
         if let Some(digest) = &request.digest {
             self.files.check_digest(digest)?;
         }
@@ -209,7 +157,7 @@ impl FileFront {
         let has_credentials = has_credentials(request.url, request.headers);
         if to == RouteTo::Refuse {
             let message = "its host is not allowed; add a [[route]] for it";
-            return Err(FileRefusal::new(StatusCode::FORBIDDEN, message));
+            return Err(TextRefusal::new(StatusCode::FORBIDDEN, message));
         }
         if to != RouteTo::Swarm || !reads {
             return self.pass(request, body).await;
@@ -226,7 +174,7 @@ impl FileFront {
     }
 
     /// The version that the host has for this client; `None` if it cannot be shared.
-    async fn version(&self, request: &FileRequest<'_>) -> Result<Option<FileVersion>, FileRefusal> {
+    async fn version(&self, request: &FileRequest<'_>) -> Result<Option<FileVersion>, TextRefusal> {
         let head = async {
             if request.follows {
                 self.files.check_redirect(request.url).await?;
@@ -239,7 +187,7 @@ impl FileFront {
             Ok(Ok(Err(error))) => return Err(error.into()),
             Err(_) => {
                 let message = "its host did not answer in time";
-                return Err(FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
+                return Err(TextRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
             }
         };
         Ok(self
@@ -252,7 +200,7 @@ impl FileFront {
         request: &FileRequest<'_>,
         version: FileVersion,
         outlet: &BodyOutlet,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         // Let the host answer, in the form that its clients expect.
         if wants_other_version(request.headers, &version.headers) {
             return self.pass(request, None).await;
@@ -322,7 +270,7 @@ impl FileFront {
             .headers_mut()
             .insert(SOURCE, HeaderValue::from_static(source.as_str()));
         let sent = self.metrics.bytes(source);
-        let mut add_to_totals = self.content.pulls().file_counter(file);
+        let mut add_to_totals = self.accounting.pulls.file_counter(file);
         let count = move |chunk: &bytes::Bytes| {
             sent.inc_by(chunk.len() as u64);
             add_to_totals(chunk.len() as u64);

@@ -19,11 +19,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::{Body, to_bytes};
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
+use axum::routing::any;
+use axum::{Json, Router};
 use darner_proto::geometry::MAX_SIZE;
 use darner_proto::imports::{
     COPIES_PATH, ChangedImports, IMPORTS_PATH, ImportLists, ImportRow, LackingContents,
@@ -35,10 +37,9 @@ use darner_service::clock::now_ms;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
-use crate::content::imports::{ImportReplicator, ImportUploads, UploadError};
-use crate::content::service::ImportService;
-use crate::frontends::files::FileRefusal;
-use crate::frontends::records::OperatorToken;
+use super::operator::OperatorToken;
+use super::refusal::TextRefusal;
+use crate::content::imports::{ImportReplicator, ImportService, ImportUploads, UploadError};
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// For other nodes to deliver a manifest.
@@ -52,18 +53,21 @@ pub(crate) struct ImportsFront {
     pub(crate) token: OperatorToken,
 }
 
-pub(crate) fn is_ours(path: &str) -> bool {
-    matches!(path, IMPORTS_PATH | COPIES_PATH | UPLOADS_PATH)
-}
-
 impl ImportsFront {
-    pub(crate) async fn serve(&self, request: Parts, body: Body) -> Response<Body> {
-        let served = self.try_serve(&request, body).await;
-        served.unwrap_or_else(FileRefusal::into_response)
+    pub(crate) fn routes(self) -> Router {
+        let serve = any(
+            async |State(front): State<Arc<Self>>, request: Parts, body| {
+                front.serve(&request, body).await
+            },
+        );
+        let routes = Router::new()
+            .route(IMPORTS_PATH, serve.clone())
+            .route(UPLOADS_PATH, serve.clone())
+            .route(COPIES_PATH, serve);
+        self.token.guard(routes.with_state(Arc::new(self)))
     }
 
-    async fn try_serve(&self, request: &Parts, body: Body) -> Result<Response<Body>, FileRefusal> {
-        self.token.admit(request)?;
+    async fn serve(&self, request: &Parts, body: Body) -> Result<Response<Body>, TextRefusal> {
         let spreader = self.imports.spreader();
         match (&request.method, request.uri.path()) {
             (&Method::GET, IMPORTS_PATH) => Ok(Json(NodeImports {
@@ -84,7 +88,7 @@ impl ImportsFront {
                 let is_stored = spreader.known.ensure_stored().await;
                 is_stored
                     .then_some(response)
-                    .ok_or_else(|| FileRefusal::new(StatusCode::INSUFFICIENT_STORAGE, why))
+                    .ok_or_else(|| TextRefusal::new(StatusCode::INSUFFICIENT_STORAGE, why))
             }
             (&Method::DELETE, IMPORTS_PATH) => {
                 self.authorise(request)?;
@@ -101,18 +105,18 @@ impl ImportsFront {
             }
             (&Method::GET, COPIES_PATH) => {
                 let overloaded = || {
-                    FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, "the mirror is overloaded")
+                    TextRefusal::new(StatusCode::SERVICE_UNAVAILABLE, "the mirror is overloaded")
                 };
                 Ok(Json(self.imports.count().await.ok_or_else(overloaded)?).into_response())
             }
             (&Method::POST, COPIES_PATH) => {
                 let digest = parameter(request, "image")?;
                 let copies = self.imports.wait_for_copies(&digest).await.ok_or_else(|| {
-                    FileRefusal::new(StatusCode::NOT_FOUND, "this node knows of no such import")
+                    TextRefusal::new(StatusCode::NOT_FOUND, "this node knows of no such import")
                 })?;
                 Ok(Json(copies).into_response())
             }
-            _ => Err(FileRefusal::new(
+            _ => Err(TextRefusal::new(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "imports are listed with GET, made with POST and removed with DELETE",
             )),
@@ -123,7 +127,7 @@ impl ImportsFront {
         &self,
         request: &Parts,
         body: Body,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let NewImports { images } = read_json(body).await?;
         // The limits of the list show before the upload.
         let lists = self.imports.spreader().known.lists();
@@ -141,32 +145,32 @@ impl ImportsFront {
         Ok(Json(LackingContents { lacking }).into_response())
     }
 
-    async fn read_imported(&self, request: &Parts) -> Result<Response<Body>, FileRefusal> {
+    async fn read_imported(&self, request: &Parts) -> Result<Response<Body>, TextRefusal> {
         let digest = parameter(request, "digest")?;
         match timeout(READ_TIMEOUT, self.service.read_small(&digest)).await {
             Ok(Some(bytes)) => Ok(bytes.into_response()),
-            Ok(None) => Err(FileRefusal::new(
+            Ok(None) => Err(TextRefusal::new(
                 StatusCode::NOT_FOUND,
                 "no node holds this as part of an import",
             )),
-            Err(_) => Err(FileRefusal::new(
+            Err(_) => Err(TextRefusal::new(
                 StatusCode::GATEWAY_TIMEOUT,
                 format!("the nodes that hold {digest} did not deliver it"),
             )),
         }
     }
 
-    async fn upload(&self, request: &Parts, body: Body) -> Result<Response<Body>, FileRefusal> {
+    async fn upload(&self, request: &Parts, body: Body) -> Result<Response<Body>, TextRefusal> {
         let digest = parameter(request, "digest")?;
         self.service
             .check_digest(&digest)
-            .map_err(|blocked| FileRefusal::new(StatusCode::FORBIDDEN, blocked.to_string()))?;
+            .map_err(|blocked| TextRefusal::new(StatusCode::FORBIDDEN, blocked.to_string()))?;
         let length = request.headers.get(header::CONTENT_LENGTH);
         let size = length
             .and_then(|it| it.to_str().ok()?.parse::<u64>().ok())
             .filter(|size| *size <= MAX_SIZE);
         let size = size.ok_or_else(|| {
-            FileRefusal::new(
+            TextRefusal::new(
                 StatusCode::LENGTH_REQUIRED,
                 "a blob needs a Content-Length of at most 1 TiB",
             )
@@ -178,7 +182,7 @@ impl ImportsFront {
         Ok(StatusCode::CREATED.into_response())
     }
 
-    fn authorise(&self, request: &Parts) -> Result<(), FileRefusal> {
+    fn authorise(&self, request: &Parts) -> Result<(), TextRefusal> {
         let message = if self.imports.spreader().manager.is_some() {
             "this cluster has a manager, which alone takes imports: run darner login first"
                 .to_owned()
@@ -189,14 +193,14 @@ impl ImportsFront {
         } else {
             return Ok(());
         };
-        Err(FileRefusal::new(StatusCode::FORBIDDEN, message))
+        Err(TextRefusal::new(StatusCode::FORBIDDEN, message))
     }
 
     async fn change(
         &self,
         action: &str,
         change: impl FnOnce(&mut ImportLists) -> Result<Vec<ImportRow>, Invalid>,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let spreader = self.imports.spreader();
         // The change must be later than those that this node has missed, whatever the clocks say.
         spreader.tell_members().await;
@@ -213,7 +217,7 @@ impl ImportsFront {
     }
 }
 
-impl From<UploadError> for FileRefusal {
+impl From<UploadError> for TextRefusal {
     fn from(error: UploadError) -> Self {
         let status = match error {
             UploadError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
@@ -224,14 +228,14 @@ impl From<UploadError> for FileRefusal {
     }
 }
 
-fn bad(why: impl ToString) -> FileRefusal {
-    FileRefusal::new(StatusCode::BAD_REQUEST, why.to_string())
+fn bad(why: impl ToString) -> TextRefusal {
+    TextRefusal::new(StatusCode::BAD_REQUEST, why.to_string())
 }
 
 fn parameter<T: FromStr<Err: std::fmt::Display>>(
     request: &Parts,
     wanted: &str,
-) -> Result<T, FileRefusal> {
+) -> Result<T, TextRefusal> {
     let mut pairs = url::form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
     let (_, value) = pairs.find(|(name, _)| name == wanted).unwrap_or_default();
     value
@@ -246,7 +250,7 @@ fn tag_change(request: &Parts) -> TagChange {
     }
 }
 
-async fn read_json(body: Body) -> Result<NewImports, FileRefusal> {
+async fn read_json(body: Body) -> Result<NewImports, TextRefusal> {
     let Ok(Ok(json)) = timeout(BODY_TIMEOUT, to_bytes(body, MAX_REQUEST)).await else {
         let limit = MAX_REQUEST >> 20;
         return Err(bad(format!(

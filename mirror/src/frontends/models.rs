@@ -27,8 +27,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use axum::response::IntoResponse as _;
+use axum::routing::any;
+use axum::{Extension, Router};
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
@@ -42,19 +46,21 @@ use darner_proto::name::Repository;
 use darner_proto::pulls::PullProblem;
 use darner_service::settings::RouteTo;
 use futures_util::FutureExt as _;
-use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-use crate::content::pulls::{PullRequest, PullTarget};
+use super::accounting::admission::hold;
+use super::refusal::TextRefusal;
+use super::subtree::subtree;
+use crate::content::observer::{ObservedRequest, PullTarget};
 use crate::content::service::{Caller, CallerKind, ContentBlocked, ContentService};
 use crate::frontends::accounting::{BUSY, RequestAccounting, pulls};
-use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
+use crate::frontends::files::{FileFront, FileRequest};
 use descriptions::HubDescriptions;
 use doubts::{HubVerdict, RevisionDoubts};
 use lists::{EntryFilter, KnownRevision, ListCaches};
 
-pub(super) const PATH: &str = "/hf";
+pub(crate) const PATH: &str = "/hf";
 
 /// After this time without a response of the hub, a manifest answers in its place.
 const HUB_TIMEOUT: Duration = Duration::from_secs(4);
@@ -115,14 +121,9 @@ struct ModelCall<'a> {
     url: &'a Url,
     head: &'a Parts,
     outlet: &'a BodyOutlet,
-    pull: Option<&'a PullRequest>,
+    pull: Option<&'a dyn ObservedRequest>,
     /// For look-ups of manifests.
     deadline: Instant,
-}
-
-pub(crate) fn is_ours(path: &str) -> bool {
-    let rest = path.strip_prefix(PATH);
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 impl ModelsFront {
@@ -148,11 +149,15 @@ impl ModelsFront {
         }
     }
 
-    pub(crate) async fn serve(
-        &self,
-        request: Request<Incoming>,
-        outlet: &BodyOutlet,
-    ) -> Response<Body> {
+    pub(crate) fn routes(self) -> Router {
+        let serve = async |State(front): State<Arc<Self>>, Extension(outlet), request| {
+            front.serve(request, &outlet).await
+        };
+        let accounting = self.accounting.clone();
+        accounting.observe(subtree(PATH, any(serve).with_state(Arc::new(self))))
+    }
+
+    async fn serve(&self, request: Request<Body>, outlet: &BodyOutlet) -> Response<Body> {
         let (head, body) = request.into_parts();
         let hub = REGISTRY.parse().ok();
         let hub = hub.and_then(|name| self.upstreams.get(&name));
@@ -164,7 +169,7 @@ impl ModelsFront {
         let url = url.and_then(|hub| hub.at_hub(rest.trim_start_matches('/')));
         let (Some(hub), Some(url)) = (&hub, url) else {
             let message = format!("{REGISTRY} is not configured here: it needs an [[upstream]]");
-            return FileRefusal::new(StatusCode::NOT_FOUND, message).into_response();
+            return TextRefusal::new(StatusCode::NOT_FOUND, message).into_response();
         };
         let call = ModelCall {
             models: self,
@@ -176,7 +181,7 @@ impl ModelsFront {
             deadline: self.lookup_deadline(),
         };
         let has_body = !http_body::Body::is_end_stream(&body);
-        let mut body = has_body.then(|| Body::new(body));
+        let mut body = has_body.then_some(body);
         let Some(mut parsed) = request::parse(&head.method, path, query) else {
             return call.pass(body).await;
         };
@@ -184,14 +189,14 @@ impl ModelsFront {
             let form = body.take().unwrap_or_default();
             let Ok(form) = axum::body::to_bytes(form, MAX_PATHS).await else {
                 let message = "the list of paths was not received, or is larger than 1 MiB";
-                return FileRefusal::new(StatusCode::BAD_REQUEST, message).into_response();
+                return TextRefusal::new(StatusCode::BAD_REQUEST, message).into_response();
             };
             parsed.read_paths(&form);
             body = Some(Body::from(form));
         }
         let pull = self.begin_pull(&head, hub, &parsed);
         let call = ModelCall {
-            pull: pull.as_ref(),
+            pull: pull.as_deref(),
             ..call
         };
         let response = Box::pin(call.answer(&parsed, body)).await;
@@ -204,7 +209,7 @@ impl ModelsFront {
         if let Some(problem) = problem.filter(|_| !answers::is_no_entry(&response)) {
             call.record_problem(problem, "");
         }
-        pulls::recorded(response, pull)
+        (pull.map(Extension), response).into_response()
     }
 
     /// `None` for requests that are no part of a pull.
@@ -213,7 +218,7 @@ impl ModelsFront {
         head: &Parts,
         hub: &Upstream,
         request: &ModelRequest,
-    ) -> Option<PullRequest> {
+    ) -> Option<Arc<dyn ObservedRequest>> {
         let target = match &request.object {
             ModelObject::OtherRead | ModelObject::Write => return None,
             ModelObject::File(path) => PullTarget::ModelFile(path.clone()),
@@ -224,7 +229,7 @@ impl ModelsFront {
             name: request.revision.name()?,
         };
         let client = pulls::client(head, repository_key(&request.revision));
-        Some(self.content.pulls().begin(client, &repository, target))
+        Some(self.accounting.pulls.begin(client, &repository, target))
     }
 
     /// Leaves time to pass the request on: the hub's clients wait ten seconds for a file's headers.
@@ -469,10 +474,10 @@ impl ModelCall<'_> {
     async fn pass(&self, body: Option<Body>) -> Response<Body> {
         let outgoing = self.file_request();
         let files = &self.models.files;
-        let mut accounted = self.models.accounting.begin(self.outlet, self.pull);
-        if !accounted.admit().await {
+        let permit = self.models.accounting.admit(self.pull).await;
+        if permit.is_none() {
             self.record_problem(PullProblem::Busy, BUSY);
-            return FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY).into_response();
+            return TextRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY).into_response();
         }
         // A file of a revision without a manifest, or the target of a redirect to one.
         let is_file = self.head.method == Method::GET && self.url.path().contains("/resolve");
@@ -488,7 +493,7 @@ impl ModelCall<'_> {
         if self.url.path().contains("/resolve") && answer.status().as_u16() < 400 {
             self.record_problem(PullProblem::PassedOn, "");
         }
-        accounted.finish_file(self.relocated(answer))
+        hold(self.relocated(answer), self.outlet, permit)
     }
 
     /// Sends a request to the hub, unless the hub has named a wait for it.
@@ -535,7 +540,7 @@ impl ModelCall<'_> {
 
     fn blocked(&self) -> Response<Body> {
         self.record_problem(PullProblem::Blocked, "");
-        let mut response = FileRefusal::from(ContentBlocked).into_response();
+        let mut response = TextRefusal::from(ContentBlocked).into_response();
         // The hub's clients show this, also for a `HEAD`.
         answers::insert(
             response.headers_mut(),

@@ -5,12 +5,11 @@
 //! Public content goes to any member, with the registries that have sent it.
 //! Private content is in another store, and [`private`] demands a proof of its key.
 
-mod availability;
+pub(crate) mod availability;
 mod complete_content;
 mod gossip;
 pub mod hold_requests;
-mod imports;
-pub mod private;
+mod private;
 mod proofs;
 mod throttle;
 pub mod upload_queue;
@@ -24,11 +23,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, Path, RawQuery, State};
+use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Request, StatusCode, Version, header};
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use darner_mirror_exchange::uploads::{Holding, UploadChildId};
-use darner_mirror_http::{BodyOutlet, FrontOptions, ListenMetrics, PendingResponse, UntilSent};
+use darner_mirror_http::{BodyOutlet, HttpServer, ListenerSecurity, UntilSent};
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_limits::connections;
 use darner_mirror_store::{ContentStore, StoredContent};
@@ -41,8 +42,8 @@ use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
-    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, PRIVATE_PREFIX, Priority,
-    ResolveReply, ResolveRequest, ResolveTarget, THROTTLED,
+    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, Priority, ResolveRequest,
+    ResolveTarget, THROTTLED,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -51,21 +52,19 @@ use darner_service::identity::{PeerCaller, PeerRole, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces;
-use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt as _, stream};
-use hyper::body::Incoming;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prost::Message as _;
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
 use crate::content::downloads::{Downloads, PiecePlace, PieceWindow};
-use crate::content::imports::ImportReplicator;
 use crate::content::names::Resolver;
-use crate::content::service::ContentService;
+use crate::content::senders::resolve_response;
+use crate::content::service::{ContentService, PrivateContent};
 use throttle::paced;
 use upload_queue::{NotSent, UploadQueue, UploadSlot};
 
@@ -73,15 +72,7 @@ use upload_queue::{NotSent, UploadQueue, UploadSlot};
 const MAX_REQUEST: usize = 16 << 10;
 /// Only seeds may make this node back off from a registry.
 const SEEDS: &[PeerRole] = &[PeerRole::Member(Role::Seed)];
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-#[derive(Debug)]
-pub struct PeerListener {
-    listener: TcpListener,
-    identity: ProcessIdentity,
-    serving: PeerServerState,
-    private: Option<private::PrivatePieces>,
-}
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
@@ -92,7 +83,6 @@ pub struct PeerServerState {
     pub resolver: Resolver,
     /// Knows what is blocked.
     pub(crate) content: ContentService,
-    pub(crate) imports: Arc<ImportReplicator>,
     /// Decides which files may be read for other nodes.
     pub files: Files,
     /// A seed downloads content that it is asked for and does not have.
@@ -101,6 +91,7 @@ pub struct PeerServerState {
     pub upload_queue: UploadQueue,
     /// Permits for downloads that other nodes request with `hold`.
     pub holds: Arc<Semaphore>,
+    pub hold_observer: Arc<dyn hold_requests::HoldObserver>,
     pub bandwidth: Bandwidth,
     pub metrics: PiecesMetrics,
     /// `None` unless the cluster works without servers.
@@ -168,68 +159,60 @@ impl PiecesMetrics {
     }
 }
 
-impl PeerListener {
-    /// Serves private content too if `private` is given.
-    pub fn new(
-        listener: TcpListener,
-        identity: ProcessIdentity,
-        serving: PeerServerState,
-        private: Option<private::PrivatePieces>,
-    ) -> Self {
-        Self {
-            listener,
-            identity,
-            serving,
-            private,
-        }
+/// `extras` has further routes below the same prefix. Private content is served if `private` is given.
+pub(crate) fn server(
+    identity: ProcessIdentity,
+    serving: PeerServerState,
+    private: Option<&PrivateContent>,
+    extras: Router,
+) -> HttpServer {
+    let mut routes = piece_routes()
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/hold"),
+            post(hold_requests::hold),
+        )
+        .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
+        .route(&format!("{PATH_PREFIX}/protect"), post(protect))
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/senders"),
+            get(proofs::senders),
+        )
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/excerpt"),
+            post(proofs::excerpt),
+        )
+        .route(PATH, get(gossip::list).post(gossip::receive));
+    if let Some(private) = private {
+        // A route's own parameter would be added to those of the routes to which this hands the request.
+        routes = routes.fallback_service(
+            private::serve.with_state(Arc::new(private::PrivatePieces::new(&serving, private))),
+        );
     }
+    let routes = routes
+        .with_state(serving)
+        .merge(extras)
+        .layer(from_fn(limit_http2));
+    HttpServer {
+        security: ListenerSecurity::Members(identity),
+        // A child that reads nothing for this long blocks an upload slot.
+        stall_timeout: Duration::from_secs(20),
+        // Bytes in the socket buffer count as sent. If whole pieces fit, a seed takes its busy uplink for idle, and sends a
+        // tenth of all pieces twice.
+        max_unsent_bytes: Some(64 << 10),
+        // A peer's request only continues a trace. Requests for pieces and gossip name none.
+        operation: Some(|request| {
+            traces::is_traced(request.headers()).then(|| operation(request.uri().path()))
+        }),
+        ..HttpServer::new("pieces", connections::PEERS, routes)
+    }
+}
 
-    /// Serves until the process drains and running uploads have ended.
-    pub async fn serve(self, metrics: ListenMetrics) {
-        let shutdown = self.serving.shutdown.clone();
-        let routes = piece_routes()
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/hold"),
-                post(hold_requests::hold),
-            )
-            .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
-            .route(&format!("{PATH_PREFIX}/protect"), post(protect))
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/senders"),
-                get(proofs::senders),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/excerpt"),
-                post(proofs::excerpt),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/repositories/{{key}}/images"),
-                get(held_images),
-            )
-            .route(&format!("{PATH_PREFIX}/imports"), post(imports::exchange))
-            .route(
-                &format!("{PATH_PREFIX}/imports/unconfirmed"),
-                post(imports::take_offer),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/imports/report"),
-                post(imports::report),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/imports/{{digest}}"),
-                get(imports::manifest)
-                    .post(imports::claim)
-                    .put(imports::receive),
-            )
-            .route(PATH, get(gossip::list).post(gossip::receive))
-            .with_state(self.serving);
-        let front = PeersFront {
-            routes,
-            private: self.private,
-            identity: self.identity,
-        };
-        darner_mirror_http::accept(self.listener, Arc::new(front), metrics, shutdown).await;
+/// With HTTP/2 a child could keep an upload slot or a large reply for ever, by never opening its stream's window.
+async fn limit_http2(request: Request<Body>, next: Next) -> Response {
+    if request.version() == Version::HTTP_2 && !is_multiplexed(request.uri().path()) {
+        return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
     }
+    next.run(request).await
 }
 
 /// The routes that public and private content both have.
@@ -253,58 +236,8 @@ fn piece_routes() -> Router<PeerServerState> {
         )
 }
 
-struct PeersFront {
-    routes: Router,
-    private: Option<private::PrivatePieces>,
-    identity: ProcessIdentity,
-}
-
-impl darner_mirror_http::Front for PeersFront {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "pieces",
-            max_connections: connections::PEERS,
-            // A child that reads nothing for this long blocks an upload slot.
-            stall_timeout: Duration::from_secs(20),
-            // Bytes in the socket buffer count as sent. If whole pieces fit, a seed takes its busy uplink for idle, and sends a
-            // tenth of all pieces twice.
-            max_unsent_bytes: Some(64 << 10),
-        }
-    }
-
-    fn members(&self) -> Option<&ProcessIdentity> {
-        Some(&self.identity)
-    }
-
-    /// A peer's request only continues a trace. Requests for pieces and gossip name none.
-    fn operation(&self, request: &Request<Incoming>) -> Option<&'static str> {
-        traces::is_traced(request.headers()).then(|| operation(request.uri().path()))
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        Box::pin(async move {
-            // With HTTP/2 a child could keep an upload slot or a large reply for ever, by never opening its stream's window.
-            if request.version() == Version::HTTP_2 && !is_multiplexed(request.uri().path()) {
-                return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
-            }
-            let mut request = request.map(Body::new);
-            request.extensions_mut().insert(outlet);
-            let uri = request.uri().clone();
-            if let Some((private, path)) = self
-                .private
-                .as_ref()
-                .zip(uri.path().strip_prefix(PRIVATE_PREFIX))
-            {
-                return private.answer(path, request).await;
-            }
-            let Ok(response) = self.routes.clone().oneshot(request).await;
-            response
-        })
-    }
-}
-
 #[derive(Debug)]
-enum PieceRefusal {
+pub(crate) enum PieceRefusal {
     Invalid(Invalid),
     NotHeld,
     /// Retry after this time.
@@ -474,19 +407,7 @@ async fn resolve(
         request.backoff = Duration::ZERO;
     }
     let reply = serving.resolver.answer(request).await;
-    Ok(resolve_response(&serving.store, &reply))
-}
-
-pub(crate) fn resolve_response(store: &ContentStore, reply: &ResolveReply) -> Response {
-    let senders = match reply {
-        ResolveReply::Found(found) => store.senders(&found.digest).to_string(),
-        _ => String::new(),
-    };
-    (
-        [(SENDERS, senders)],
-        wire::ResolveReply::from(reply).encode_to_vec(),
-    )
-        .into_response()
+    Ok(resolve_response(&serving.store, &reply).into_response())
 }
 
 /// A client of another node, and not a pod, has used this name.
@@ -501,15 +422,6 @@ async fn protect(
         .protect(&name.repository, &name.target)
         .await;
     Ok(StatusCode::OK)
-}
-
-/// A node of the same site looks for the base of a patch.
-async fn held_images(
-    State(serving): State<PeerServerState>,
-    Path(key): Path<String>,
-) -> Result<Response, PieceRefusal> {
-    let images = serving.content.held_images(Digest::parse_key(&key)?).await;
-    Ok(axum::Json(images.ok_or(PieceRefusal::NotHeld)?).into_response())
 }
 
 /// Reads a request's body, of at most `limit` bytes.

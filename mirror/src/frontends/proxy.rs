@@ -21,50 +21,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::{Method, Request, Response, StatusCode};
-use darner_mirror_http::{BodyOutlet, FrontOptions, KeptOpen, ListenMetrics, PendingResponse};
+use axum::response::IntoResponse as _;
+use axum::{Extension, Router};
+use darner_mirror_http::{BodyOutlet, HttpListener, HttpServer, KeptOpen};
 use darner_mirror_limits::connections;
 use darner_mirror_upstream::Upstreams;
 use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
-use darner_service::listener;
 use darner_service::settings::{self, RouteTo};
 use darner_service::shutdown::ProcessShutdown;
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use intercept::{InterceptError, Interceptor};
-use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
+use tower::ServiceExt as _;
 use url::Url;
 
-use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
-use crate::frontends::registry::RegistryFront;
+use super::accounting::body::without_implied_length;
+use super::refusal::TextRefusal;
+use crate::frontends::files::{FileFront, FileRequest};
+use intercept::{InterceptError, Interceptor};
 
 /// For the response to CONNECT, and for the TLS handshake after it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub struct ForwardProxyListener {
-    listener: TcpListener,
-    address: SocketAddr,
-    front: Arc<ProxyFront>,
-}
-
-#[derive(Debug)]
 struct ProxyFront {
     files: FileFront,
-    images: Arc<RegistryFront>,
+    /// The registry front end.
+    images: Router,
     upstreams: Upstreams,
     interceptor: Option<Interceptor>,
     shutdown: ProcessShutdown,
-}
-
-/// Requests within an intercepted connection.
-#[derive(Debug)]
-struct InterceptedFront {
-    front: Arc<ProxyFront>,
-    /// The host that the client connected to.
-    base: Url,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -81,87 +69,63 @@ pub(crate) fn check_authority(settings: &settings::ProxySettings) -> Result<(), 
     authority.map(Interceptor::new).transpose().map(drop)
 }
 
-impl ForwardProxyListener {
-    /// Binds the listener. Connections wait until [`ForwardProxyListener::serve`].
-    pub(crate) async fn bind(
-        listen: SocketAddr,
-        settings: &settings::ProxySettings,
-        images: Arc<RegistryFront>,
-        files: FileFront,
-        upstreams: &Upstreams,
-        shutdown: &ProcessShutdown,
-    ) -> Result<Self, ProxyError> {
-        let failed = |error| ProxyError::Bind(listen, error);
-        let listener = listener::bind(listen).await.map_err(failed)?;
-        let authority = settings.authority.as_ref();
-        Ok(Self {
-            address: listener.local_addr().map_err(failed)?,
-            listener,
-            front: Arc::new(ProxyFront {
-                interceptor: authority.map(Interceptor::new).transpose()?,
-                files,
-                images,
-                upstreams: upstreams.clone(),
-                shutdown: shutdown.clone(),
-            }),
-        })
-    }
-
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    pub async fn serve(self, metrics: ListenMetrics) {
-        let shutdown = self.front.shutdown.clone();
-        darner_mirror_http::accept(self.listener, self.front, metrics, shutdown).await;
-    }
+pub(crate) async fn bind(
+    listen: SocketAddr,
+    settings: &settings::ProxySettings,
+    images: Router,
+    files: FileFront,
+    upstreams: &Upstreams,
+    shutdown: &ProcessShutdown,
+) -> Result<HttpListener, ProxyError> {
+    let front = ProxyFront {
+        interceptor: settings
+            .authority
+            .as_ref()
+            .map(Interceptor::new)
+            .transpose()?,
+        files,
+        images,
+        upstreams: upstreams.clone(),
+        shutdown: shutdown.clone(),
+    };
+    let routes = Router::new().fallback(serve).with_state(Arc::new(front));
+    HttpServer::new("proxy", connections::PROXY, routes)
+        .bind(listen)
+        .await
+        .map_err(|error| ProxyError::Bind(listen, error))
 }
 
-impl darner_mirror_http::Front for ProxyFront {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "proxy",
-            max_connections: connections::PROXY,
-            stall_timeout: Duration::from_secs(60),
-            max_unsent_bytes: None,
+async fn serve(
+    State(front): State<Arc<ProxyFront>>,
+    Extension(outlet): Extension<BodyOutlet>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let answered = async {
+        if request.method() == Method::CONNECT {
+            return front.connect(request).await;
         }
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        Box::pin(async move {
-            let answered = if request.method() == Method::CONNECT {
-                self.connect(request).await
-            } else {
-                match target::absolute(request.uri()) {
-                    Ok(url) => self.forward(url, request, &outlet).await,
-                    Err(refusal) => Err(refusal),
-                }
-            };
-            answered.unwrap_or_else(refused)
-        })
-    }
+        front
+            .forward(target::absolute(request.uri())?, request, &outlet)
+            .await
+    };
+    answered.await.unwrap_or_else(refused)
 }
 
-impl darner_mirror_http::Front for InterceptedFront {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "proxy_tls",
-            ..self.front.options()
-        }
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        Box::pin(async move {
-            let answered = match target::within(&self.base, request.uri()) {
-                Ok(url) => self.front.forward(url, request, &outlet).await,
-                Err(refusal) => Err(refusal),
-            };
-            answered.unwrap_or_else(refused)
-        })
-    }
+/// Serves a request within an intercepted connection to `base`.
+async fn serve_within(
+    State((front, base)): State<(Arc<ProxyFront>, Url)>,
+    Extension(outlet): Extension<BodyOutlet>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let answered = async {
+        front
+            .forward(target::within(&base, request.uri())?, request, &outlet)
+            .await
+    };
+    answered.await.unwrap_or_else(refused)
 }
 
-fn refused(refusal: FileRefusal) -> Response<Body> {
+fn refused(refusal: TextRefusal) -> Response<Body> {
     tracing::warn!(status = %refusal.status, reason = refusal.message, "refused a request to the proxy");
     refusal.into_response()
 }
@@ -171,9 +135,9 @@ impl ProxyFront {
     async fn forward(
         &self,
         url: Url,
-        request: Request<Incoming>,
+        request: Request<Body>,
         outlet: &BodyOutlet,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let url = self.upstreams.own_url(&url).unwrap_or(url);
         self.check(&url)?;
         let reads = matches!(*request.method(), Method::GET | Method::HEAD);
@@ -181,7 +145,12 @@ impl ProxyFront {
         if let Some(registry) = registry.filter(|_| reads && target::is_image_content(&url)) {
             let (mut parts, _) = request.into_parts();
             parts.uri = target::registry_front_uri(&url, &registry)?;
-            return Ok(self.images.serve_proxied(parts, outlet).await);
+            let Ok(response) = self
+                .images
+                .clone()
+                .oneshot(Request::from_parts(parts, Body::empty()))
+                .await;
+            return Ok(response);
         }
         let (parts, body) = request.into_parts();
         let has_body = !http_body::Body::is_end_stream(&body);
@@ -193,17 +162,18 @@ impl ProxyFront {
             follows: false,
             deadline: Instant::now() + FILE_HEADERS_TIMEOUT,
         };
-        let body = has_body.then(|| Body::new(body));
-        Ok(self
+        let body = has_body.then_some(body);
+        let response = self
             .files
             .answer(&file_request, RouteTo::Refuse, body, outlet)
-            .await)
+            .await;
+        Ok(without_implied_length(&parts.method, response))
     }
 
     async fn connect(
         self: &Arc<Self>,
-        mut request: Request<Incoming>,
-    ) -> Result<Response<Body>, FileRefusal> {
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>, TextRefusal> {
         let url = target::authority(request.uri())?;
         let host = url.host_str().unwrap_or_default();
         let interceptor = self.interceptor.as_ref();
@@ -216,7 +186,7 @@ impl ProxyFront {
         )?;
         if let Some(interceptor) = interceptor {
             let acceptor = interceptor.acceptor(host).await.map_err(|error| {
-                FileRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+                TextRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
             })?;
             self.serve_intercepted(acceptor, url, request);
             return Ok(Response::new(Body::empty()));
@@ -225,7 +195,7 @@ impl ProxyFront {
         let stream = timeout_at(deadline, self.open(&url)).await;
         let stream = stream.map_err(|_| {
             let message = "the host did not answer in time";
-            FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, message)
+            TextRefusal::new(StatusCode::GATEWAY_TIMEOUT, message)
         })??;
         // While this exists, the listener does not close the connection as idle.
         let kept_open = request.extensions_mut().remove::<KeptOpen>();
@@ -243,7 +213,7 @@ impl ProxyFront {
         self: &Arc<Self>,
         acceptor: TlsAcceptor,
         base: Url,
-        mut request: Request<Incoming>,
+        mut request: Request<Body>,
     ) {
         let kept_open = request.extensions_mut().remove::<KeptOpen>();
         let upgrade = hyper::upgrade::on(request);
@@ -254,7 +224,10 @@ impl ProxyFront {
             let handshake = acceptor.accept(TokioIo::new(client));
             match timeout(ANSWER_TIMEOUT, handshake).await {
                 Ok(Ok(stream)) => {
-                    let within = Arc::new(InterceptedFront { front, base });
+                    let routes = Router::new()
+                        .fallback(serve_within)
+                        .with_state((front, base));
+                    let within = Arc::new(HttpServer::new("proxy_tls", connections::PROXY, routes));
                     darner_mirror_http::serve_within(stream, within, shutdown).await;
                 }
                 Ok(Err(error)) => {
@@ -266,9 +239,9 @@ impl ProxyFront {
     }
 
     /// Checks that the host is allowed.
-    fn check(&self, url: &Url) -> Result<(), FileRefusal> {
+    fn check(&self, url: &Url) -> Result<(), TextRefusal> {
         let hosts = self.files.hosts();
-        let forbidden = |message: String| FileRefusal::new(StatusCode::FORBIDDEN, message);
+        let forbidden = |message: String| TextRefusal::new(StatusCode::FORBIDDEN, message);
         if matches!(hosts.route(url), None | Some(RouteTo::Refuse)) {
             let host = url.host_str().unwrap_or_default();
             return Err(forbidden(format!(
@@ -280,14 +253,14 @@ impl ProxyFront {
             .map_err(|error| forbidden(error.to_string()))
     }
 
-    async fn open(&self, url: &Url) -> Result<tokio::net::TcpStream, FileRefusal> {
+    async fn open(&self, url: &Url) -> Result<tokio::net::TcpStream, TextRefusal> {
         let addresses = self.files.hosts().addresses(url).await;
         let addresses = addresses
-            .map_err(|error| FileRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
+            .map_err(|error| TextRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
         tunnel::dial(&addresses).await.map_err(|error| {
             let host = url.host_str().unwrap_or_default();
             let message = format!("{host} cannot be reached: {error}");
-            FileRefusal::new(StatusCode::BAD_GATEWAY, message)
+            TextRefusal::new(StatusCode::BAD_GATEWAY, message)
         })
     }
 }

@@ -6,25 +6,24 @@
 //! The paths are `/darner/pulls` and `/darner/disk` at `[registry] listen`. Files count as private, and so do names
 //! that are not known to be public. Each start writes the bearer token to `records.token`.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Response, StatusCode, header};
-use darner_mirror_http::ClientAddress;
+use axum::response::IntoResponse as _;
+use axum::routing::any;
 use darner_mirror_limits::records::MAX_DISK_ITEMS;
-use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, TOKEN_FILE};
+use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH};
 use darner_service::settings::Settings;
 use tokio::sync::Mutex;
 
+use super::operator::OperatorToken;
+use super::refusal::TextRefusal;
 use crate::content::holdings::StoreScanner;
 use crate::content::pulls::PullRecorder;
-use crate::frontends::files::FileRefusal;
-use crate::frontends::files::local::has_local_host_header;
 
 #[derive(Debug)]
 pub(crate) struct RecordsFront {
@@ -35,48 +34,6 @@ pub(crate) struct RecordsFront {
     token: OperatorToken,
     /// One response is built at a time.
     building: Arc<Mutex<()>>,
-}
-
-pub(crate) fn is_ours(path: &str) -> bool {
-    matches!(path, PULLS_PATH | DISK_PATH)
-}
-
-/// The hash of the `Authorization` header with the token in the data directory. Hashes are compared in constant time.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct OperatorToken(Option<blake3::Hash>);
-
-impl OperatorToken {
-    /// Writes a new token. A mirror starts on a full disk too, so that may fail.
-    pub(crate) fn write(data_dir: &Path) -> Self {
-        let path = data_dir.join(TOKEN_FILE);
-        let token = write_token(&path).inspect_err(|error| {
-            tracing::warn!(path = %path.display(), %error, "cannot write the token; this node lists only public pulls until its next start");
-        });
-        let header = token.ok().map(|token| format!("Bearer {token}"));
-        Self(header.map(|header| blake3::hash(header.as_bytes())))
-    }
-
-    pub(crate) fn is_in(self, request: &Parts) -> bool {
-        let sent = request.headers.get(header::AUTHORIZATION);
-        sent.is_some_and(|sent| Some(blake3::hash(sent.as_bytes())) == self.0)
-    }
-
-    /// Refuses a request that neither comes from this machine nor has the token.
-    pub(crate) fn admit(self, request: &Parts) -> Result<(), FileRefusal> {
-        let address = request
-            .extensions
-            .get::<ClientAddress>()
-            .and_then(|address| address.0);
-        let is_local = address.is_some_and(|address| address.to_canonical().is_loopback())
-            && has_local_host_header(&request.headers);
-        if is_local || self.is_in(request) {
-            return Ok(());
-        }
-        let message = format!(
-            "records are served at localhost, or with the bearer token in {TOKEN_FILE} in the data directory"
-        );
-        Err(FileRefusal::new(StatusCode::FORBIDDEN, message))
-    }
 }
 
 impl RecordsFront {
@@ -96,13 +53,18 @@ impl RecordsFront {
         }
     }
 
-    pub(crate) async fn serve(self: Arc<Self>, request: Parts) -> Response<Body> {
-        if let Err(refusal) = self.token.admit(&request) {
-            return refusal.into_response();
-        }
+    pub(crate) fn routes(self) -> Router {
+        let serve = any(|State(front), request| Self::serve(front, request));
+        let routes = Router::new()
+            .route(PULLS_PATH, serve.clone())
+            .route(DISK_PATH, serve);
+        self.token.guard(routes.with_state(Arc::new(self)))
+    }
+
+    async fn serve(self: Arc<Self>, request: Parts) -> Response<Body> {
         let has_token = self.token.is_in(&request);
         if request.method != Method::GET {
-            return FileRefusal::new(StatusCode::METHOD_NOT_ALLOWED, "records are read with GET")
+            return TextRefusal::new(StatusCode::METHOD_NOT_ALLOWED, "records are read with GET")
                 .into_response();
         }
         let building = self.building.clone().lock_owned().await;
@@ -111,7 +73,7 @@ impl RecordsFront {
             self.json(request.uri.path(), has_token)
         });
         let Ok(Ok(json)) = json.await else {
-            return FileRefusal::new(
+            return TextRefusal::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "the records cannot be listed",
             )
@@ -146,20 +108,4 @@ impl RecordsFront {
         }
         serde_json::to_vec(&pulls)
     }
-}
-
-fn write_token(path: &Path) -> io::Result<String> {
-    let mut random = [0; 32];
-    aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
-    let token = blake3::Hash::from(random).to_string();
-    // An existing file would keep its mode.
-    let _ = fs::remove_file(path);
-    let mut options = OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
-    file.write_all(token.as_bytes())?;
-    Ok(token)
 }

@@ -1,6 +1,6 @@
 //! The registry front end: the OCI distribution API for the container runtimes of this node.
 //!
-//! [`request`] parses the path, and [`serve`] answers with the [content service](crate::content::service). [`forward`]
+//! Begin at [`routes`]. [`request`] parses the path, and [`serve`] answers with the [content service](crate::content::service). [`forward`]
 //! passes on to the registry what only it can answer.
 //!
 //! The responses are chosen by how clients were observed to react. What cannot be served is refused
@@ -8,6 +8,7 @@
 //! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection. [`staying`] has the
 //! exception for clients that do not fall back.
 
+mod call;
 mod challenge;
 mod forward;
 mod holders;
@@ -19,6 +20,8 @@ mod recording;
 mod referrers;
 mod refusal;
 mod request;
+mod routes;
+mod runtime_requests;
 mod serve;
 mod staying;
 mod tags;
@@ -40,11 +43,10 @@ use crate::content::prefetch::Prefetcher;
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::accounting::admission::Admission;
-pub use crate::frontends::accounting::runtime_requests::RuntimeRequests;
 use lists::PublicListCache;
 use logins::Logins;
-pub(crate) use pods::PodFront;
 use referrers::held::SeenReferrers;
+pub use runtime_requests::RuntimeRequests;
 
 #[derive(Debug)]
 pub(crate) struct RegistryFront {

@@ -8,11 +8,13 @@ use std::ops::Range;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use axum::response::IntoResponse;
 use darner_mirror_http::BodyOutlet;
 use tokio::time::Instant;
 
-use crate::content::downloads::{ClientKind, ServedFrom};
-use crate::content::pulls::PullRequest;
+use crate::content::downloads::ClientKind;
+use crate::content::observer::ObservedRequest;
+use crate::content::served_from::ServedFrom;
 use crate::content::service::{ContentBody, ContentService, Descriptor, OpenError};
 use multipart::Multipart;
 use range::{WantedRange, wanted};
@@ -35,7 +37,7 @@ pub(crate) struct ContentCall<'a> {
     pub(crate) deadline: Instant,
     pub(crate) outlet: &'a BodyOutlet,
     /// `None` for a file.
-    pub(crate) pull: Option<&'a PullRequest>,
+    pub(crate) pull: Option<&'a dyn ObservedRequest>,
 }
 
 /// A response without the headers that all responses of a front end have.
@@ -52,6 +54,15 @@ impl From<Response<Body>> for Reply {
             response,
             source: None,
         }
+    }
+}
+
+impl IntoResponse for Reply {
+    fn into_response(mut self) -> Response<Body> {
+        if let Some(source) = self.source {
+            self.response.extensions_mut().insert(source);
+        }
+        self.response
     }
 }
 

@@ -3,24 +3,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::{Body, to_bytes};
-use axum::http::{Request, Response, StatusCode, header};
+use axum::extract::State;
+use axum::http::{Response, StatusCode, header};
 use axum::response::IntoResponse as _;
-use darner_mirror_http::{BodyOutlet, Front, FrontOptions, PendingResponse};
+use axum::routing::any;
+use axum::{Extension, Json, Router};
+use darner_mirror_http::{BodyOutlet, HttpServer, ListenerSecurity};
 use darner_mirror_limits::relay::MAX_CONNECTIONS;
+use darner_proto::id::HostId;
 use darner_service::identity::relay::RelayKeys;
 use darner_service::identity::{PeerCaller, TlsSessionId};
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
-use hyper::body::Incoming;
+use http::request::Parts;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::timeout;
 
+use crate::content::relay_service::{RelayAnswer, RelayService};
 use crate::content::service::ContentBody;
-use crate::content::service::relay::{RelayAnswer, RelayService};
 use crate::frontends::respond;
-use crate::relay::{BASES, MAX_MESSAGE, PATH, PING_PATH, RelayRequest};
+use crate::relay::request::{BASES, MAX_MESSAGE, PATH, PING_PATH, RelayRequest};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,12 +58,22 @@ impl SitesFront {
         }
     }
 
-    async fn serve(
-        &self,
-        request: Request<Incoming>,
-        outlet: &BodyOutlet,
-    ) -> Result<Response<Body>, StatusCode> {
-        let (head, body) = request.into_parts();
+    pub(crate) fn server(self) -> HttpServer {
+        let security = ListenerSecurity::Sites(self.keys.clone());
+        let routes = Router::new()
+            .route(PATH, any(serve))
+            .route(PING_PATH, any(ping))
+            .with_state(Arc::new(self));
+        HttpServer {
+            security,
+            // Thousands of slow sites would otherwise each fill megabytes of the kernel's memory.
+            max_unsent_bytes: Some(64 << 10),
+            ..HttpServer::new("relay", MAX_CONNECTIONS, routes)
+        }
+    }
+
+    /// Notes that a site has called.
+    fn contact<'a>(&self, head: &'a Parts) -> Result<(&'a HostId, &'a TlsSessionId), StatusCode> {
         let (Some(PeerCaller::Known(site)), Some(Some(session))) = (
             head.extensions.get(),
             head.extensions.get::<Option<TlsSessionId>>(),
@@ -68,59 +81,43 @@ impl SitesFront {
             return Err(StatusCode::NOT_FOUND);
         };
         self.relay.sites.contact(&site.id);
-        match head.uri.path() {
-            PATH => {}
-            PING_PATH => return Ok(StatusCode::NO_CONTENT.into_response()),
-            _ => return Err(StatusCode::NOT_FOUND),
-        }
-        let json = timeout(REQUEST_TIMEOUT, to_bytes(Body::new(body), MAX_MESSAGE)).await;
-        let json = json.map_err(|_| StatusCode::REQUEST_TIMEOUT)?;
-        let request = json.ok().and_then(|json| RelayRequest::parse(&json));
-        let request = request.ok_or(StatusCode::BAD_REQUEST)?;
-        let counted = |body: ContentBody, counter: &Counter| {
-            let counter = counter.clone();
-            respond::body(body.counted(move |bytes| _ = counter.inc_by(bytes)), outlet)
-        };
-        let answer = self.relay.answer(&site.id, &request, session).await;
-        Ok(match answer.ok_or(StatusCode::NOT_FOUND)? {
-            RelayAnswer::Offer(offer) => Json(offer).into_response(),
-            RelayAnswer::Blob(length, body) => (
-                [(header::CONTENT_LENGTH, length)],
-                counted(body, &self.blob_bytes),
-            )
-                .into_response(),
-            RelayAnswer::Patch(bases, body) => {
-                let bases = serde_json::Value::from(bases).to_string();
-                ([(BASES, bases)], counted(body, &self.patch_bytes)).into_response()
-            }
-        })
+        Ok((&site.id, session))
     }
 }
 
-impl Front for SitesFront {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "relay",
-            max_connections: MAX_CONNECTIONS,
-            stall_timeout: Duration::from_secs(60),
-            // Thousands of slow sites would otherwise each fill megabytes of the kernel's memory.
-            max_unsent_bytes: Some(64 << 10),
+async fn ping(State(front): State<Arc<SitesFront>>, head: Parts) -> Result<StatusCode, StatusCode> {
+    front.contact(&head).map(|_| StatusCode::NO_CONTENT)
+}
+
+async fn serve(
+    State(front): State<Arc<SitesFront>>,
+    Extension(outlet): Extension<BodyOutlet>,
+    head: Parts,
+    body: Body,
+) -> Result<Response<Body>, StatusCode> {
+    let (site, session) = front.contact(&head)?;
+    let json = timeout(REQUEST_TIMEOUT, to_bytes(body, MAX_MESSAGE)).await;
+    let json = json.map_err(|_| StatusCode::REQUEST_TIMEOUT)?;
+    let request = json.ok().and_then(|json| RelayRequest::parse(&json));
+    let request = request.ok_or(StatusCode::BAD_REQUEST)?;
+    let counted = |body: ContentBody, counter: &Counter| {
+        let counter = counter.clone();
+        respond::body(
+            body.counted(move |bytes| _ = counter.inc_by(bytes)),
+            &outlet,
+        )
+    };
+    let answer = front.relay.answer(site, &request, session).await;
+    Ok(match answer.ok_or(StatusCode::NOT_FOUND)? {
+        RelayAnswer::Offer(offer) => Json(offer).into_response(),
+        RelayAnswer::Blob(length, body) => (
+            [(header::CONTENT_LENGTH, length)],
+            counted(body, &front.blob_bytes),
+        )
+            .into_response(),
+        RelayAnswer::Patch(bases, body) => {
+            let bases = serde_json::Value::from(bases).to_string();
+            ([(BASES, bases)], counted(body, &front.patch_bytes)).into_response()
         }
-    }
-
-    fn accepts_plain_http(&self) -> bool {
-        false
-    }
-
-    fn sites(&self) -> Option<&RelayKeys> {
-        Some(&self.keys)
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
-        async move {
-            let served = self.serve(request, &outlet).await;
-            served.unwrap_or_else(|status| status.into_response())
-        }
-        .boxed()
-    }
+    })
 }

@@ -16,7 +16,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::{ANSWER_WITHIN, RelayError};
+use super::RelayError;
+use super::request::ANSWER_WITHIN;
 
 /// With a proxy and TLS.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(12);

@@ -8,6 +8,8 @@ use std::time::Duration;
 use darner_mirror_limits::relay::{FAILING_FOR, MAX_PATCH_WAIT, MIN_PATCH_WAIT};
 use tokio::time::Instant;
 
+use crate::content::downloads::source::ReadRoute;
+
 /// The relay may have to fetch and index all layers first. The wait for it grows by a second for each of these many bytes.
 const PREPARED_PER_SECOND: u64 = 16 << 20;
 /// A segment begins anew after each cut, whereas a whole blob resumes at the exact byte.
@@ -15,18 +17,10 @@ const MAX_CUTS_IN_SEGMENT: u32 = 3;
 /// A slower answer of the registry may have waited for the link to return.
 const PROMPT_ANSWER: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RelayedSource {
-    #[default]
-    Patch,
-    Whole,
-    Registry,
-}
-
 /// All evidence is of the time since the relay last delivered bytes of the blob.
 #[derive(Debug, Default)]
 pub(crate) struct RelayPlan {
-    source: RelayedSource,
+    source: ReadRoute,
     waited_for_patch: Duration,
     cuts_in_segment: u32,
     registry_answers_since: Option<Instant>,
@@ -34,11 +28,11 @@ pub(crate) struct RelayPlan {
 }
 
 impl RelayPlan {
-    pub(crate) fn source(&self) -> RelayedSource {
+    pub(crate) fn source(&self) -> ReadRoute {
         self.source
     }
 
-    pub(crate) fn fall_back_to(&mut self, source: RelayedSource) {
+    pub(crate) fn fall_back_to(&mut self, source: ReadRoute) {
         self.source = self.source.max(source);
     }
 
@@ -55,7 +49,7 @@ impl RelayPlan {
         self.registry_answers_since = None;
         let limit = MIN_PATCH_WAIT + Duration::from_secs(bytes / PREPARED_PER_SECOND);
         if self.waited_for_patch >= limit.min(MAX_PATCH_WAIT) {
-            self.fall_back_to(RelayedSource::Whole);
+            self.fall_back_to(ReadRoute::Whole);
         }
     }
 
@@ -63,7 +57,7 @@ impl RelayPlan {
         self.cuts_in_segment += 1;
         self.registry_answers_since = None;
         if self.cuts_in_segment >= MAX_CUTS_IN_SEGMENT {
-            self.fall_back_to(RelayedSource::Whole);
+            self.fall_back_to(ReadRoute::Whole);
         }
     }
 
@@ -86,7 +80,7 @@ impl RelayPlan {
     /// The node bypasses the relay. One that answers pings and still fails this blob is not tried a third time.
     pub(crate) fn gave_up(&mut self) {
         if std::mem::replace(&mut self.has_given_up, true) {
-            self.fall_back_to(RelayedSource::Registry);
+            self.fall_back_to(ReadRoute::Registry);
         }
     }
 }
@@ -107,7 +101,7 @@ mod tests {
             plan.delivered();
             let waited = (1..1000).find(|_| {
                 plan.patch_is_late(SECOND, bytes);
-                plan.source() == RelayedSource::Whole
+                plan.source() == ReadRoute::Whole
             });
             assert_eq!(waited, Some(expected));
         }
@@ -122,12 +116,12 @@ mod tests {
             plan.segment_was_cut();
             plan.gave_up();
         }
-        assert_eq!(plan.source(), RelayedSource::Patch);
+        assert_eq!(plan.source(), ReadRoute::Patch);
         plan.segment_was_cut();
-        assert_eq!(plan.source(), RelayedSource::Whole);
+        assert_eq!(plan.source(), ReadRoute::Whole);
         plan.gave_up();
-        plan.fall_back_to(RelayedSource::Whole);
-        assert_eq!(plan.source(), RelayedSource::Registry);
+        plan.fall_back_to(ReadRoute::Whole);
+        assert_eq!(plan.source(), ReadRoute::Registry);
     }
 
     proptest! {

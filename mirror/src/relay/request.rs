@@ -1,6 +1,7 @@
 //! The messages between a site and its relay: JSON, in a `POST`. Pure.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use darner_mirror_limits::relay::MAX_BASES;
 use darner_proto::digest::Digest;
@@ -14,6 +15,8 @@ pub(crate) const PING_PATH: &str = "/relay/v2";
 pub(crate) const BASES: &str = "darner-bases";
 pub(crate) const MAX_MESSAGE: usize = 32 << 10;
 pub(crate) const MAX_OFFERED_BASES: usize = 3;
+/// The relay answers within this time, whatever its registry does.
+pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RelayRequest {

@@ -3,70 +3,51 @@
 
 use std::sync::Arc;
 
-use darner_mirror_store::ContentStore;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 
 use crate::content::access::PrivateAccess;
 use crate::content::access::checker::AccessChecker;
-use crate::content::access::links::PrivateLinks;
 use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
 use crate::content::service::PrivateContent;
 use crate::content::sharing::PrivateSharing;
 use crate::content::sharing::offers::PrivateOffers;
 use crate::server::{MirrorStartError, open_at, options};
 
-impl PrivateContent {
-    /// Creates the parts with the same limits as the `public` downloads; `None` if no private
-    /// content is kept.
-    pub(super) async fn open(
-        settings: &Settings,
-        identity: &ProcessIdentity,
-        public: &DownloadDependencies,
-        offers: PrivateOffers,
-        metrics: &MetricsRegistry,
-    ) -> Result<Option<Self>, MirrorStartError> {
-        if settings.store.private_capacity == Some(0) {
-            return Ok(None);
-        }
-        let path = settings.data_dir.join("private");
-        let options = options(settings, path, settings.store.private_capacity);
-        let store = open_at(options.beside(&public.store), metrics.clone()).await?;
-        let access = PrivateAccess::new(store.clone()).map_err(MirrorStartError::Access)?;
-        let credentials = access.credentials().clone();
-        let checker = AccessChecker::new(
-            Arc::new(access),
-            public.upstreams.clone(),
-            metrics,
-            &public.shutdown,
-        );
-        let downloads = Downloads::new(DownloadDependencies {
-            store,
-            kind: StoreKind::Private(credentials),
-            ..public.clone()
-        });
-        let links = checker.access().links().clone();
-        let sharing = PrivateSharing::new(downloads.clone(), links, offers, identity.is_secure());
-        Ok(Some(Self {
-            checker,
-            downloads,
-            sharing,
-        }))
+/// Creates the parts with the same limits as the `public` downloads; `None` if no private
+/// content is kept.
+pub(super) async fn open(
+    settings: &Settings,
+    identity: &ProcessIdentity,
+    public: &DownloadDependencies,
+    offers: PrivateOffers,
+    metrics: &MetricsRegistry,
+) -> Result<Option<PrivateContent>, MirrorStartError> {
+    if settings.store.private_capacity == Some(0) {
+        return Ok(None);
     }
-
-    pub(super) fn links(&self) -> &PrivateLinks {
-        self.checker.access().links()
-    }
-
-    pub(super) fn store(&self) -> &ContentStore {
-        self.checker.access().store()
-    }
-
-    /// Announces what is stored until the process drains. Then it waits for running downloads, and flushes the store.
-    pub(super) async fn run(self) {
-        self.sharing.announce().await;
-        self.downloads.idle().await;
-        self.checker.access().store().flush().await;
-    }
+    let path = settings.data_dir.join("private");
+    let options = options(settings, path, settings.store.private_capacity);
+    let store = open_at(options.beside(&public.store), metrics.clone()).await?;
+    let access = PrivateAccess::new(store.clone()).map_err(MirrorStartError::Access)?;
+    let credentials = access.credentials().clone();
+    let checker = AccessChecker::new(
+        Arc::new(access),
+        public.upstreams.clone(),
+        metrics,
+        &public.shutdown,
+    );
+    let downloads = Downloads::new(DownloadDependencies {
+        store,
+        kind: StoreKind::Private(credentials),
+        ..public.clone()
+    });
+    let links = checker.access().links().clone();
+    let sharing = PrivateSharing::new(downloads.clone(), links, offers, identity.is_secure());
+    Ok(Some(PrivateContent {
+        checker,
+        downloads,
+        sharing,
+    }))
 }

@@ -35,6 +35,7 @@ use prost::Message as _;
 
 use client::PeerHttpClient;
 use connection_pool::PieceConnectionPool;
+pub use holds::ReplicaError;
 use proofs::{PeerSessions, PrivateBlob};
 pub use reachability::{Reachability, Unreachable};
 pub use runs::{MAX_RUN, PieceBody};

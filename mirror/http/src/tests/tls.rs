@@ -2,43 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use darner_service::identity::local::AUTHORITY;
+use darner_service::identity::local::{AUTHORITY, LocalTlsServer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-/// A server with TLS that answers with the recognised caller.
-struct Secured {
-    local: LocalTlsServer,
-    accepts_plain_http: bool,
-}
-
-impl Front for Secured {
-    fn options(&self) -> FrontOptions {
-        FrontOptions {
-            name: "secured",
-            max_connections: 8,
-            stall_timeout: Duration::from_secs(60),
-            max_unsent_bytes: None,
-        }
-    }
-
-    fn tls(&self) -> Option<&LocalTlsServer> {
-        Some(&self.local)
-    }
-
-    fn accepts_plain_http(&self) -> bool {
-        self.accepts_plain_http
-    }
-
-    fn answer(self: Arc<Self>, request: Request<Incoming>, _: BodyOutlet) -> PendingResponse {
-        Box::pin(async move {
-            let caller = request.extensions().get::<PeerCaller>();
-            Response::new(Body::from(format!("{caller:?}")))
-        })
-    }
-}
-
+/// Starts a server with TLS that answers with the recognised caller.
 async fn start(
     accepts_plain_http: bool,
 ) -> (
@@ -52,9 +21,15 @@ async fn start(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = ProcessShutdown::default();
-    let front = Secured {
-        local,
-        accepts_plain_http,
+    let caller =
+        async |request: Request<Body>| format!("{:?}", request.extensions().get::<PeerCaller>());
+    let front = HttpServer {
+        security: if accepts_plain_http {
+            ListenerSecurity::TlsOrPlain(local)
+        } else {
+            ListenerSecurity::Tls(local)
+        },
+        ..HttpServer::new("secured", 8, Router::new().fallback(caller))
     };
     let (metrics, ending) = (ListenMetrics::default(), shutdown.clone());
     shutdown.spawn(accept(listener, Arc::new(front), metrics, ending));

@@ -22,7 +22,7 @@ use http::{HeaderValue, Method, StatusCode, header};
 use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent, OwnAnswer};
 use super::credentials::CheckedBytes;
 use super::links::LinkEvidence;
-use crate::content::sharing::sample::{self, MIN_SHARED_SIZE, SEARCHED_START};
+use crate::content::sample::{self, MIN_SHARED_SIZE, SEARCHED_START};
 
 impl AccessChecker {
     /// The check goes on when the client has left, so a slow registry is asked once.

@@ -66,14 +66,14 @@ pub enum OwnAnswer {
 
 #[derive(Debug, Clone)]
 pub struct GrantedContent {
-    pub(in crate::content) request: AccessRequest,
-    pub(in crate::content) known: KnownContent,
+    pub(crate) request: AccessRequest,
+    pub(crate) known: KnownContent,
     /// Whether the private store had it for this repository before.
-    pub(in crate::content) was_linked: bool,
+    pub(crate) was_linked: bool,
     /// When upstream was asked; `None` under an earlier grant, or once the answer is recorded.
-    pub(in crate::content) requested_ms: Option<u64>,
+    pub(crate) requested_ms: Option<u64>,
     /// The manifest, if upstream has just sent it.
-    pub(in crate::content) manifest: Option<Bytes>,
+    pub(crate) manifest: Option<Bytes>,
 }
 
 /// Clones share the state.

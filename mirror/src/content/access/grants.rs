@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 
-/// The lifetime of a grant.
-pub const GRANT_LIFETIME: Duration = Duration::from_secs(5 * 60);
+use crate::content::lifetimes::GRANT_LIFETIME;
+
 /// The extended lifetime while upstream is unreachable.
 pub const OUTAGE_GRANT_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// The oldest grants above this number are dropped. A grant takes about two hundred bytes.

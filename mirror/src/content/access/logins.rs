@@ -18,8 +18,9 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::grants::{GRANT_LIFETIME, GrantKey, OUTAGE_GRANT_LIFETIME};
+use super::grants::{GrantKey, OUTAGE_GRANT_LIFETIME};
 use crate::content::flights::Flights;
+use crate::content::lifetimes::GRANT_LIFETIME;
 
 const MAX_SESSION_BYTES: u64 = 16 << 20;
 const MAX_REPOSITORIES: u64 = 10_000;

@@ -17,9 +17,8 @@ use tokio::time::Instant;
 use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent, OwnAnswer};
 use super::links::LinkEvidence;
 use super::log_store_failure;
-use crate::content::downloads::ServedFrom;
 use crate::content::names::{digest_of, links};
-use crate::content::service::ManifestBytes;
+use crate::content::served_from::{ManifestBytes, ServedFrom};
 
 /// A forwarded manifest is in memory already, and only a bandwidth limit delays it.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,7 +71,7 @@ impl AccessChecker {
 
     /// Records that a manifest is private content which the client may read. A `HEAD` gets the bytes only if they are held:
     /// the registry may count or refuse a `GET` that the client has not sent.
-    pub(in crate::content) async fn private_manifest(
+    pub(crate) async fn private_manifest(
         &self,
         upstream: &Upstream,
         mut granted: Box<GrantedContent>,
@@ -122,7 +121,7 @@ impl AccessChecker {
     }
 
     /// Forgets that a tag meant `digest` for clients with credentials, since it means that for all clients.
-    pub(in crate::content) fn tag_is_public(
+    pub(crate) fn tag_is_public(
         &self,
         repository: &Repository,
         target: &ResolveTarget,

@@ -3,15 +3,20 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
+use axum::extract::Path;
+use axum::routing::get;
+use axum::{Json, Router};
 use darner_mirror_limits::relay::{MAX_BASES, MIN_LAYER};
 use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
+use darner_proto::peer::PATH_PREFIX;
 use serde::{Deserialize, Serialize};
 
-use crate::content::holdings::HeldManifest;
+use crate::content::held_manifest::HeldManifest;
 use crate::content::imports::KnownImports;
 use crate::content::patches::may_patch;
+use crate::frontends::peers::PieceRefusal;
 
 const MAX_IMAGES: usize = 16;
 
@@ -26,8 +31,20 @@ pub(crate) struct SiteImage {
     pub(super) layers: Vec<SizedLayer>,
 }
 
+/// The route at which another node of the site looks for the base of a patch.
+pub(crate) fn peer_routes(public: ContentStore, private: Option<ContentStore>) -> Router {
+    let images = move |Path(key): Path<String>| async move {
+        let key = Digest::parse_key(&key)?;
+        Ok::<_, PieceRefusal>(Json(for_peer(&public, private.as_ref(), key).await))
+    };
+    Router::new().route(
+        &format!("{PATH_PREFIX}/repositories/{{key}}/images"),
+        get(images),
+    )
+}
+
 /// The answer to another node, which names the repository by its key.
-pub(in crate::content) async fn for_peer(
+async fn for_peer(
     public: &ContentStore,
     private: Option<&ContentStore>,
     key: Digest,

@@ -21,11 +21,12 @@ use darner_service::traces::TraceParent;
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
-use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
+use super::context::DownloadContext;
+use super::context::HEARTBEAT_INTERVAL;
 use super::parent::{MinThroughputGuard, ParentClient, PieceFetchError, failure_of};
-use super::provenance::stated_senders;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, source_of};
+use crate::content::senders::stated_senders;
 
 /// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for all of them.
 const VERIFY_BATCH: usize = 16;

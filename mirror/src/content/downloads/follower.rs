@@ -16,7 +16,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::{ClientKind, DownloadError, ServedFrom};
+use super::{ClientKind, DownloadError};
+use crate::content::served_from::ServedFrom;
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
 /// wrong blob. Readers of archives and lazily pulled layers need not wait: a range that starts within these bytes is

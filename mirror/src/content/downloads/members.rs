@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::DownloadFailure;
-use super::driver::DownloadContext;
+use super::context::DownloadContext;
 
 /// Clones share the state.
 #[derive(Debug, Clone, Default)]

@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::ServedFrom;
+use crate::content::served_from::ServedFrom;
 
 /// Counters of all downloads. Clones share them.
 #[derive(Debug, Clone, Default)]

@@ -26,26 +26,27 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::hash_states::DigestChain;
 use darner_proto::id::{Host, Role};
-use darner_proto::piece_map::{PieceMap, TrustedSigners};
+use darner_proto::piece_map::{self, PieceMap, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Parent, WantedNodes};
-use darner_proto::{piece_map, timeouts};
-use futures_util::stream;
-use futures_util::stream::{BoxStream, StreamExt as _};
+use darner_proto::timeouts;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::DropGuard;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::buffers::WindowReservation;
-use super::driver::{DownloadContext, WindowDriver};
+use super::context::DownloadContext;
+use super::driver::{self, WindowDriver};
 use super::ingest::RuntimeIngest;
+use super::observer::ObservedDownload;
 use super::place::PiecePlace;
 use super::provenance::Provenance;
 use super::shared::DownloadProgress;
 use super::window::PieceWindow;
-use super::{DownloadError, DownloadFailure, DownloadScope, Downloads, ServedFrom, driver};
-use crate::content::pulls::MeteredDownload;
+use super::{DownloadError, DownloadFailure, DownloadScope, Downloads};
+use crate::content::served_from::ServedFrom;
 
 /// Why content is not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +89,7 @@ pub(crate) struct PassThrough {
     next_progress: Arc<DownloadProgress>,
     reader: Option<WindowReader>,
     /// Keeps one meter for all ranges.
-    _meter: MeteredDownload,
+    _meter: Box<dyn ObservedDownload>,
 }
 
 /// The client's end of the download of one range.
@@ -428,7 +429,7 @@ impl PassThrough {
         *context.signers.get_mut() = self.signers.clone();
         match (reason, origin.repository()) {
             // The relay would download all of it.
-            (PassThroughReason::Peek, _) => context.relayed = None,
+            (PassThroughReason::Peek, _) => context.sourced = None,
             (PassThroughReason::NoCopy, _) | (_, None) => {}
             (_, Some(repository)) => {
                 context.peers = context.peers.naming_to_seeds(repository, digest)

@@ -31,18 +31,16 @@ use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
 
 use super::DownloadFailure;
-use super::driver::DownloadContext;
+use super::context::DownloadContext;
 use super::intake::MeasuredRead;
-use super::relayed::{RelayedOpening, RelayedRead};
+use super::source::{ReadRoute, SourceOpening, SourceRead};
 use super::waits::Bottleneck;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
-use crate::relay::RelayedSource;
-use open::open_origin;
-use piece::ArrivingPiece;
-
 pub(super) use open::later_requests;
 pub(crate) use open::open_blob;
+use open::open_origin;
+use piece::ArrivingPiece;
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;
@@ -76,8 +74,8 @@ pub(super) async fn read(
         .iter()
         .map(|origin| context.upstreams.has_room(origin, SlotKind::FurtherRange));
     let of_repository = origins.iter().any(|origin| origin.repository().is_some());
-    let relayed = context.relayed.as_ref().filter(|_| of_repository);
-    if is_additional && (!rooms.any(|room| room) || relayed.is_some_and(|it| it.may_be_patched())) {
+    let sourced = context.sourced.as_ref().filter(|_| of_repository);
+    if is_additional && (!rooms.any(|room| room) || sourced.is_some_and(|it| it.may_be_patched())) {
         return context.send(DownloadEvent::NoRoom { read }).await;
     }
     let measured = context
@@ -131,9 +129,9 @@ pub(super) async fn read(
 pub(super) async fn probe(context: Arc<DownloadContext>, origins: Vec<ContentOrigin>) {
     let content = (&context.shared.digest, context.shared.geometry.size());
     for origin in &origins {
-        // This node's read would wait for the same relay, and then put a second copy on the link.
-        if let (Some(relayed), Some(_)) = (&context.relayed, origin.repository())
-            && Box::pin(relayed.would_wait()).await
+        // This node's read would wait for the same source, and then put a second copy on the link.
+        if let (Some(sourced), Some(_)) = (&context.sourced, origin.repository())
+            && sourced.would_wait().await
         {
             continue;
         }
@@ -173,7 +171,7 @@ fn read_span(origin: &ContentOrigin, offset: u64) -> TraceSpan {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReadError {
+pub enum ReadError {
     #[error(transparent)]
     Upstream(UpstreamError),
     #[error("no client has recently presented a valid credential")]
@@ -385,7 +383,7 @@ impl UpstreamRangeReader {
             .provenance
             .add_source(&sender.unwrap_or_default());
         let (is_patch, waits) = (
-            source == RelayedSource::Patch,
+            source == ReadRoute::Patch,
             self.context.shared.waits.clone(),
         );
         let _patching = is_patch.then(|| waits.block(Bottleneck::Patch));
@@ -432,7 +430,7 @@ impl UpstreamRangeReader {
                 let length = limits
                     .upstream
                     .slot_bytes(limits.download.slot_bytes(chunk.len() as u64));
-                if source == RelayedSource::Registry {
+                if source == ReadRoute::Registry {
                     self.context.upstream_limits(length).await;
                     self.received(length).await;
                 }
@@ -457,23 +455,22 @@ impl UpstreamRangeReader {
     }
 
     /// Opens the rest of the range.
-    async fn open(&self, origin: &ContentOrigin) -> Result<(BlobBody, RelayedSource), ReadError> {
-        let (Some(download), Some(repository)) = (&self.context.relayed, origin.repository())
+    async fn open(&self, origin: &ContentOrigin) -> Result<(BlobBody, ReadRoute), ReadError> {
+        let (Some(download), Some(repository)) = (&self.context.sourced, origin.repository())
         else {
-            return Ok((self.open_upstream(origin).await?, RelayedSource::Registry));
+            return Ok((self.open_upstream(origin).await?, ReadRoute::Registry));
         };
-        let read = RelayedRead {
+        let read = SourceRead {
             context: self.context.clone(),
-            download: download.clone(),
             repository: repository.clone(),
             measured: self.measured.clone(),
         };
-        match Box::pin(read.open(self.offset..self.end)).await? {
-            RelayedOpening::Body(body, source) => Ok((body, source)),
-            RelayedOpening::Registry(relay_is_back) => {
+        match download.clone().open(read, self.offset..self.end).await? {
+            SourceOpening::Body(body, source) => Ok((body, source)),
+            SourceOpening::Registry(source_is_back) => {
                 let body = self.open_upstream(origin).await?;
-                let stream = body.stream.take_until(relay_is_back).boxed();
-                Ok((BlobBody { stream, ..body }, RelayedSource::Registry))
+                let stream = body.stream.take_until(source_is_back).boxed();
+                Ok((BlobBody { stream, ..body }, ReadRoute::Registry))
             }
         }
     }

@@ -7,7 +7,7 @@ use darner_mirror_exchange::download::DownloadEvent;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::pulls::ByteSource;
 
-use super::driver::DownloadContext;
+use super::context::DownloadContext;
 use super::shared::SharedDownload;
 
 /// Goes through `pieces` in order, and jumps to where a client begins to read.

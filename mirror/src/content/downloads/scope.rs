@@ -16,7 +16,7 @@ pub enum DownloadScope {
 
 impl DownloadScope {
     /// The id under which schedulers and peers know the content.
-    pub(in crate::content) fn task(&self, digest: &Digest) -> TaskId {
+    pub(crate) fn task(&self, digest: &Digest) -> TaskId {
         match self {
             Self::Private(key) => key.task(),
             Self::Public | Self::Node => *digest,

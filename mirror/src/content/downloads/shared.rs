@@ -19,10 +19,10 @@ use darner_proto::piece_set::PieceSet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::ServedFrom;
 use super::provenance::Provenance;
 use super::throttle::DownloadThrottle;
 use super::waits::DownloadWaits;
+use crate::content::served_from::ServedFrom;
 
 /// A download into the store.
 #[derive(Debug)]

@@ -9,7 +9,29 @@ use darner_service::directory::ClusterView;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
 
+use super::observer::{DownloadObserver, ObservedDownload};
 use super::*;
+
+#[derive(Debug)]
+struct Unobserved;
+
+impl DownloadObserver for Unobserved {
+    fn begin_download(
+        &self,
+        _: Digest,
+        _: bool,
+        _: Option<&ContentOrigin>,
+    ) -> Box<dyn ObservedDownload> {
+        Box::new(Self)
+    }
+}
+
+impl ObservedDownload for Unobserved {
+    fn observe(&self, _: Arc<waits::DownloadWaits>) {}
+    fn received(&self, _: ByteSource, _: u64) {}
+    fn completed(&self) {}
+    fn end(&self) {}
+}
 
 /// The downloads of a node without peers, with a 1 GiB store.
 pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
@@ -30,7 +52,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
     Downloads::new(DownloadDependencies {
         store: ContentStore::open(options, &metrics).unwrap(),
         upstreams: Upstreams::new(&[], &metrics, &shutdown).unwrap(),
-        relay: None,
+        source: None,
         swarm,
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
         buffers: Buffers::new(&metrics),
@@ -41,7 +63,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         kind: StoreKind::Public,
         signer: Arc::new(PieceSigner::from_pkcs8(me.id.clone(), &key).unwrap()),
         metrics: DownloadMetrics::new(&metrics),
-        pulls: PullRecorder::new(&metrics),
+        observer: Arc::new(Unobserved),
         shutdown,
     })
 }

@@ -18,7 +18,7 @@ use clock::DownloadClock;
 pub(crate) use clock::{Bottleneck, NamedWaits};
 
 #[derive(Debug)]
-pub(crate) struct DownloadWaits {
+pub struct DownloadWaits {
     began_at: Instant,
     clock: Mutex<DownloadClock>,
 }

@@ -15,10 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
+use super::DownloadFailure;
 use super::buffers::Buffers;
 use super::ingest::RuntimeIngest;
 use super::shared::{DownloadProgress, SharedDownloadPhase};
-use super::{DownloadFailure, ServedFrom};
+use crate::content::served_from::ServedFrom;
 
 /// A shorter window would stand still while one of its pieces is withheld from a child.
 const MIN_SPREAD_PIECES: u32 = 8;

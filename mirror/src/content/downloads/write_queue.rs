@@ -13,7 +13,7 @@ use darner_proto::pulls::ByteSource;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::driver::DownloadContext;
+use super::context::DownloadContext;
 use super::place::PiecePlace;
 use super::shared::SharedDownload;
 use super::waits::{Bottleneck, DownloadWaits};

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::KnownImports;
 use super::placement::HolderKind;
 use crate::content::downloads::DownloadDependencies;
-use crate::content::service::files::PUT_STALL_TIMEOUT;
+use crate::frontends::accounting::body::PUT_STALL_TIMEOUT;
 
 /// The memory for the pieces of arriving copies. A copy takes one piece at a time.
 const MAX_BUFFERED: usize = 32 << 20;

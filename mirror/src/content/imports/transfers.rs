@@ -22,7 +22,6 @@ use super::holder::CopyBytes;
 use super::placement::{CopyTask, HolderKind};
 use super::survey::ImportSurveyor;
 use crate::content::downloads::{Downloads, OpenedContent};
-use crate::content::service::files::replicas::replicate_to;
 
 const MAX_RUNNING: usize = 12;
 const CHUNK: u64 = 256 << 10;
@@ -116,7 +115,9 @@ impl CopyTransfers {
                     .await
             }
             Some(answer) => answer,
-            None => replicate_to(&parts.peers, &host, &digest, size, None)
+            None => parts
+                .peers
+                .replicate_to(&host, &digest, size, None)
                 .await
                 .map_or(CopyAnswer::Failed, |()| CopyAnswer::Kept),
         };

@@ -19,7 +19,7 @@ use super::ImportReplicator;
 use super::holder::CopyBytes;
 use super::placement::{HolderKind, SurveyedNode, copied_contents};
 use super::survey::{ImportSurveyor, SurveyScope};
-use crate::content::service::files::PUT_STALL_TIMEOUT;
+use crate::frontends::accounting::body::PUT_STALL_TIMEOUT;
 
 const MAX_CONCURRENT_CLAIMS: usize = 16;
 

@@ -8,7 +8,7 @@ use darner_proto::name::Reference;
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveReply, ResolveTarget, Resolved};
 
 use super::{MAX_MANIFEST, freshness};
-use crate::content::downloads::ServedFrom;
+use crate::content::served_from::ServedFrom;
 
 /// What a name means, and whether anyone may read it.
 #[derive(Debug, Clone)]
@@ -80,12 +80,7 @@ pub struct PublicContent {
 
 impl PublicContent {
     /// A fresh answer without the bytes of a manifest.
-    pub(in crate::content) fn new(
-        digest: Digest,
-        size: u64,
-        from: ServedFrom,
-        age_ms: u64,
-    ) -> Self {
+    pub(crate) fn new(digest: Digest, size: u64, from: ServedFrom, age_ms: u64) -> Self {
         Self {
             digest,
             media_type: String::new(),

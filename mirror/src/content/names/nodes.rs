@@ -26,8 +26,8 @@ use tokio::time::timeout;
 use super::answer::{LookupAnswer, PublicContent, RefusalKind, accept, digest_of};
 use super::records::{Records, StalenessLimit};
 use super::{freshness, owners};
-use crate::content::downloads::ServedFrom;
 use crate::content::names::is_down;
+use crate::content::served_from::ServedFrom;
 
 /// Clones share the state.
 #[derive(Debug, Clone)]

@@ -27,9 +27,9 @@ use tokio::time::Instant;
 use super::answer::PublicContent;
 use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordAge, RecordFreshness};
 use super::{MAX_MANIFEST, children};
-use crate::content::access::grants::GRANT_LIFETIME;
-use crate::content::downloads::ServedFrom;
-use crate::content::downloads::provenance::{is_manifest_proved, stated_senders};
+use crate::content::lifetimes::GRANT_LIFETIME;
+use crate::content::senders::{is_manifest_proved, stated_senders};
+use crate::content::served_from::ServedFrom;
 
 /// The limit on remembered times of records from the future.
 const MAX_FUTURE_TIMES: u64 = 10_000;

@@ -26,13 +26,12 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind, digest_of};
-use super::coalescing;
-use super::coalescing::UPSTREAM_PACING;
+use super::coalescing::{self, UPSTREAM_PACING};
 use super::nodes::OtherNodes;
 use super::records::{Records, StalenessLimit};
 use super::refusals::refusal_kind;
-use crate::content::downloads::ServedFrom;
 use crate::content::flights::Flights;
+use crate::content::served_from::ServedFrom;
 
 /// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
 const NOT_FOUND_TTL: Duration = Duration::from_secs(10);

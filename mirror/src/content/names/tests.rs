@@ -167,7 +167,10 @@ impl Resolver {
 async fn answer(State(resolver): State<Resolver>, body: Bytes) -> axum::response::Response {
     let request = wire::ResolveRequest::decode(body).unwrap();
     let reply = resolver.answer(request.try_into().unwrap()).await;
-    crate::frontends::peers::resolve_response(&resolver.nodes.records.store, &reply)
+    axum::response::IntoResponse::into_response(crate::content::senders::resolve_response(
+        &resolver.nodes.records.store,
+        &reply,
+    ))
 }
 
 fn repository_named(repository: &str) -> Repository {

@@ -14,12 +14,12 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::relay::ANSWER_WITHIN;
+use crate::relay::request::ANSWER_WITHIN;
 
 const CHUNK: u64 = 64 << 10;
 
 #[derive(Debug, Default)]
-pub(in crate::content) struct PatchFile {
+pub(crate) struct PatchFile {
     /// With the layers that the segments refer to.
     file: OnceLock<(File, Vec<Digest>)>,
     progress: watch::Sender<PatchProgress>,
@@ -71,7 +71,7 @@ impl PatchFile {
         self.progress.borrow().has_ended
     }
 
-    pub(in crate::content) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.progress
             .borrow()
             .segments
@@ -79,17 +79,17 @@ impl PatchFile {
             .map_or(0, |it| it.0.end)
     }
 
-    pub(in crate::content) fn base(&self) -> &[Digest] {
+    pub(crate) fn base(&self) -> &[Digest] {
         self.file.get().map_or(&[], |it| &it.1)
     }
 
     /// Whether a segment for this byte of the target is made.
-    pub(in crate::content) fn covers(&self, offset: u64) -> bool {
+    pub(crate) fn covers(&self, offset: u64) -> bool {
         self.progress.borrow().segment_at(offset).is_some()
     }
 
     /// Waits for the segment that has this byte of the target; `None` if the patch ends before it.
-    pub(in crate::content) async fn segment_at(&self, offset: u64) -> Option<(Range<u64>, u64)> {
+    pub(crate) async fn segment_at(&self, offset: u64) -> Option<(Range<u64>, u64)> {
         let mut progress = self.progress.subscribe();
         let decided = progress.wait_for(|it| it.has_ended || it.segment_at(offset).is_some());
         decided.await.ok()?.segment_at(offset)
@@ -97,7 +97,7 @@ impl PatchFile {
 
     /// The segments that rebuild this range, as long as each comes in time. The last chunk of a segment comes with the number of
     /// the range's bytes that it rebuilds.
-    pub(in crate::content) fn segments(
+    pub(crate) fn segments(
         self: Arc<Self>,
         range: Range<u64>,
     ) -> BoxStream<'static, io::Result<(Bytes, u64)>> {

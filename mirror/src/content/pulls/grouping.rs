@@ -20,21 +20,12 @@ use darner_proto::pulls::{
 };
 
 use super::NamedWaits;
+use crate::content::observer::PullTarget;
 pub(super) use layer::LayerRead;
 use pull::{RequestFit, TrackedPull};
 
 /// Pulls that can be continued. Beyond this number, only those with an open request are kept.
 const MAX_PULLS: usize = 128;
-
-/// What a request asks for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum PullTarget {
-    Manifest(Reference),
-    Blob(Digest),
-    /// The description of a model, or a list of its files.
-    ModelInfo,
-    ModelFile(String),
-}
 
 /// What a manifest lists.
 #[derive(Debug)]

@@ -3,7 +3,6 @@
 //! A meter outlasts its download, so that a layer that was prefetched for a pull does not count as one from the store.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -16,6 +15,7 @@ use parking_lot::Mutex;
 use url::{Position, Url};
 
 use super::{PullRecorder, micros};
+use crate::content::downloads::observer::{DownloadObserver, ObservedDownload};
 use crate::content::downloads::waits::{DownloadWaits, NamedWaits};
 
 /// Meters of ended downloads that are kept, and names of files.
@@ -62,19 +62,19 @@ struct DownloadMeterState {
 
 /// Keeps a meter running. When the last one is dropped, the bytes are added to the node's totals.
 #[derive(Debug)]
-pub(crate) struct MeteredDownload {
+struct MeteredDownload {
     meter: Arc<DownloadMeter>,
     recorder: PullRecorder,
     has_ended: AtomicBool,
 }
 
-impl PullRecorder {
-    pub(crate) fn begin_download(
+impl DownloadObserver for PullRecorder {
+    fn begin_download(
         &self,
         digest: Digest,
         is_private: bool,
         origin: Option<&ContentOrigin>,
-    ) -> MeteredDownload {
+    ) -> Box<dyn ObservedDownload> {
         let (key, mut meters) = ((digest, is_private), self.0.meters.lock());
         let running = meters.by_content.get(&key);
         let running = running.filter(|meter| meter.state.lock().users > 0);
@@ -103,13 +103,15 @@ impl PullRecorder {
             meters.file_names.truncate(MAX_REMEMBERED - 1);
             meters.file_names.push_front((digest, name));
         }
-        MeteredDownload {
+        Box::new(MeteredDownload {
             meter,
             recorder: self.clone(),
             has_ended: AtomicBool::new(false),
-        }
+        })
     }
+}
 
+impl PullRecorder {
     /// Counts downloads of `content` as preheated, also those that have begun within the last `head_start`.
     pub(crate) fn preheat(
         &self,
@@ -170,9 +172,8 @@ impl PullRecorder {
     }
 }
 
-impl MeteredDownload {
-    /// Has the effect of dropping it, for a window that outlasts its client.
-    pub(crate) fn end(&self) {
+impl ObservedDownload for MeteredDownload {
+    fn end(&self) {
         if self.has_ended.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -182,17 +183,20 @@ impl MeteredDownload {
         self.recorder.add_download(&self.meter, bytes, preheated);
     }
 
-    pub(crate) fn received(&self, source: ByteSource, bytes: u64) {
-        self.state.lock().bytes[source] += bytes;
+    fn received(&self, source: ByteSource, bytes: u64) {
+        self.meter.state.lock().bytes[source] += bytes;
         self.recorder.0.metrics.received(source, bytes);
     }
-}
 
-impl Deref for MeteredDownload {
-    type Target = DownloadMeter;
+    fn observe(&self, waits: Arc<DownloadWaits>) {
+        let mut state = self.meter.state.lock();
+        let earlier = std::mem::replace(&mut state.waits, waits).totals(Instant::now());
+        state.earlier_waits.add(earlier.times, earlier.limit.0);
+        state.complete_at = None;
+    }
 
-    fn deref(&self) -> &DownloadMeter {
-        &self.meter
+    fn completed(&self) {
+        self.meter.state.lock().complete_at = Some(self.meter.now());
     }
 }
 
@@ -225,18 +229,6 @@ impl RecentMeters {
 }
 
 impl DownloadMeter {
-    pub(crate) fn observe(&self, waits: Arc<DownloadWaits>) {
-        let mut state = self.state.lock();
-        let earlier = std::mem::replace(&mut state.waits, waits).totals(Instant::now());
-        state.earlier_waits.add(earlier.times, earlier.limit.0);
-        state.complete_at = None;
-    }
-
-    /// The download has all pieces.
-    pub(crate) fn completed(&self) {
-        self.state.lock().complete_at = Some(self.now());
-    }
-
     pub(super) fn waits(&self, now: u64) -> NamedWaits {
         let state = self.state.lock();
         let until = self.epoch + Duration::from_micros(state.ended_at.unwrap_or(now));

@@ -12,28 +12,20 @@ use darner_service::clock::now_ms;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use super::Bottleneck;
 use super::PullRecorder;
-use super::grouping::{LayerRead, ManifestListing, PullTarget, RequestStart, RequestSummary};
+use super::grouping::{LayerRead, ManifestListing, RequestStart, RequestSummary};
 use super::meter::{ContentKey, DownloadMeter};
-use crate::content::holdings::HeldManifest;
+use crate::content::downloads::waits::Bottleneck;
+use crate::content::held_manifest::HeldManifest;
+use crate::content::observer::{ObservedRequest, PullClient, PullObserver, PullTarget};
 use crate::content::service::Descriptor;
 
 /// Parsed manifests that are kept, so that a warm pull parses none.
 const MAX_LISTINGS: usize = 256;
 
-/// The program that pulls.
-#[derive(Debug)]
-pub(crate) struct PullClient<'a, Key> {
-    pub(crate) kind: PullKind,
-    pub(crate) name: &'a str,
-    /// Only requests with equal keys can belong to one pull.
-    pub(crate) key: Key,
-}
-
 /// The request ends when this is dropped.
 #[derive(Debug)]
-pub(crate) struct PullRequest {
+struct PullRequest {
     recorder: PullRecorder,
     number: u64,
     open: Arc<Mutex<OpenRequest>>,
@@ -64,20 +56,19 @@ struct ServedFile {
     sent: u64,
 }
 
-impl PullRecorder {
-    /// The request first waits for the registry, which decides about names and access.
-    pub(crate) fn begin(
+impl PullObserver for PullRecorder {
+    fn begin(
         &self,
-        client: PullClient<'_, impl Hash>,
+        client: PullClient<'_>,
         repository: &Repository,
         target: PullTarget,
-    ) -> PullRequest {
-        let (key, unix_ms) = (self.hash(client.key), now_ms());
+    ) -> Arc<dyn ObservedRequest> {
+        let unix_ms = now_ms();
         let mut state = self.0.state.lock();
         state.last_request += 1;
         let (number, now) = (state.last_request, self.now());
         let start = RequestStart {
-            key,
+            key: client.key,
             kind: client.kind,
             client: client.name,
             repository,
@@ -100,24 +91,25 @@ impl PullRecorder {
         if let Some(ended) = state.grouping.evict() {
             self.keep(&mut state, ended);
         }
-        PullRequest {
+        Arc::new(PullRequest {
             recorder: self.clone(),
             number,
             open,
-        }
+        })
     }
 
-    /// Counts the bytes of a response with a file, which is in no pull.
-    pub(crate) fn file_counter(&self, file: &Descriptor) -> impl FnMut(u64) + Send + use<> {
+    fn file_counter(&self, file: &Descriptor) -> Box<dyn FnMut(u64) + Send> {
         let mut file = ServedFile {
             recorder: self.clone(),
             key: (file.digest, file.is_private()),
             began_at: self.now(),
             sent: 0,
         };
-        move |bytes| file.add(bytes)
+        Box::new(move |bytes| file.add(bytes))
     }
+}
 
+impl PullRecorder {
     fn listing(&self, manifest: &Descriptor) -> Arc<ManifestListing> {
         if let Some(known) = self.0.listings.lock().get(&manifest.digest) {
             return known.clone();
@@ -147,28 +139,26 @@ impl PullRecorder {
     }
 }
 
-impl PullRequest {
-    pub(crate) fn pull_id(&self) -> PullId {
+impl ObservedRequest for PullRequest {
+    fn pull_id(&self) -> PullId {
         self.open.lock().summary.pull
     }
 
-    pub(crate) fn wait_for(&self, bottleneck: Bottleneck) {
+    fn wait_for(&self, bottleneck: Bottleneck) {
         self.open
             .lock()
             .switch(self.recorder.now(), Some(bottleneck));
     }
 
-    pub(crate) fn wait_for_content(&self) {
+    fn wait_for_content(&self) {
         self.open.lock().switch(self.recorder.now(), None);
     }
 
-    /// Corrects the cause of the present wait.
-    pub(crate) fn has_waited_for(&self, bottleneck: Bottleneck) {
+    fn has_waited_for(&self, bottleneck: Bottleneck) {
         self.open.lock().waits_for = Some(bottleneck);
     }
 
-    /// Notes a manifest or blob that the client may read.
-    pub(crate) fn resolved(&self, content: &Descriptor) {
+    fn resolved(&self, content: &Descriptor) {
         let listing = content
             .manifest
             .as_ref()
@@ -180,8 +170,7 @@ impl PullRequest {
         }
     }
 
-    /// Begins to wait for `ranges` of a layer.
-    pub(crate) fn read(&self, layer: &Descriptor, ranges: &[Range<u64>]) {
+    fn read(&self, layer: &Descriptor, ranges: &[Range<u64>]) {
         let (now, key) = (self.recorder.now(), (layer.digest, layer.is_private()));
         let mut open = self.open.lock();
         open.switch(now, None);
@@ -195,9 +184,7 @@ impl PullRequest {
         open.summary.layer = Some(LayerRead::new(layer.digest, layer.size, ranges));
     }
 
-    /// For a range without an end, of which the client may take only a part. At the end of the response, `served` gets
-    /// the bytes that no other such response of the pull had. Returns the counter if the response has no layer.
-    pub(crate) fn count_without_overlap(&self, served: Counter) -> Option<Counter> {
+    fn count_without_overlap(&self, served: Counter) -> Option<Counter> {
         let open = &mut *self.open.lock();
         let Some(layer) = &mut open.summary.layer else {
             return Some(served);
@@ -207,22 +194,20 @@ impl PullRequest {
         None
     }
 
-    pub(crate) fn sent(&self, bytes: u64) {
+    fn sent(&self, bytes: u64) {
         if let Some(layer) = &mut self.open.lock().summary.layer {
             // The headers of a multipart response are no content.
             layer.sent = layer.wanted.min(layer.sent + bytes);
         }
     }
 
-    /// Notes that the client has its response's headers.
-    pub(crate) fn answered(&self) {
+    fn answered(&self) {
         let mut open = self.open.lock();
         open.summary.is_answered = true;
         open.switch(self.recorder.now(), Some(Bottleneck::Client));
     }
 
-    /// The first problem of a request is kept.
-    pub(crate) fn fail(&self, problem: PullProblem, detail: &str) {
+    fn fail(&self, problem: PullProblem, detail: &str) {
         let summary = &mut self.open.lock().summary;
         summary
             .problem

@@ -12,7 +12,7 @@ use darner_proto::holdings::{MAX_RUNTIME_IMAGES, RuntimeCopy, RuntimeImages};
 
 use super::RuntimeFile;
 use super::images::read_json_blocking;
-use crate::content::holdings::{ATTESTATION_PLATFORM, HeldManifest};
+use crate::content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
 
 /// An index, an index in it, and an image.
 const MAX_DEPTH: usize = 3;

@@ -1,4 +1,4 @@
-//! Finds the nodes that hold a blob, and the images that this one holds.
+//! Finds the nodes that hold a blob.
 
 use darner_mirror_swarm::MAX_OWNERS;
 use darner_proto::digest::Digest;
@@ -8,7 +8,6 @@ use darner_proto::rendezvous;
 use tokio::time::{Instant, timeout_at};
 
 use super::{ContentBlocked, ContentService};
-use crate::content::bases::held::{self, SiteImage};
 
 /// The nodes that hold public content.
 #[derive(Debug)]
@@ -25,18 +24,6 @@ impl ContentService {
         let ordered =
             rendezvous::order_by_weight(&repository_key(repository), &candidates, |host| host);
         ordered.into_iter().take(MAX_OWNERS).cloned().collect()
-    }
-
-    /// This node's images of the repository that has this key; `None` unless the node is part of a site.
-    pub(crate) async fn held_images(&self, key: Digest) -> Option<Vec<SiteImage>> {
-        let parts = self.0.public.parts();
-        parts.relay.as_ref()?;
-        let private = self
-            .0
-            .private
-            .as_ref()
-            .map(|it| it.checker.access().store());
-        Some(held::for_peer(&parts.store, private, key).await)
     }
 
     /// The holders that the scheduler names by `deadline`.

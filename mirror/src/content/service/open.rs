@@ -28,8 +28,9 @@ use super::{ContentBlocked, ContentService, Descriptor, FetchError};
 use crate::content::access::checker::{AccessRequest, OwnAnswer};
 use crate::content::downloads::integrity::StoredReader;
 use crate::content::downloads::{
-    ClientKind, DownloadError, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom,
+    ClientKind, DownloadError, DownloadFailure, DownloadFollower, OpenedContent,
 };
+use crate::content::served_from::ServedFrom;
 
 /// How long ranges are refused after wrong bytes. Programs that download in parts retry within minutes.
 const REFUSE_PARTS_FOR: Duration = Duration::from_secs(10 * 60);
@@ -266,7 +267,7 @@ impl ContentService {
         self.store_of(content).record_wrong_bytes(&content.digest);
     }
 
-    pub(super) async fn open_spans(
+    pub(crate) async fn open_spans(
         &self,
         content: &Descriptor,
         mut ranges: Vec<Range<u64>>,

@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{ContentBody, ContentService, Descriptor, OpenError};
+use crate::content::downloads::ClientKind;
 use crate::content::downloads::pass_through::PassThroughReason;
-use crate::content::downloads::{ClientKind, ServedFrom};
+use crate::content::served_from::ServedFrom;
 
 /// A peek is at most 1/N of the content away from one of its ends, within these bounds. The header of a GGUF file has a
 /// vocabulary of several MiB, which clients read range by range.

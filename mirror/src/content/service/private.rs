@@ -3,6 +3,7 @@
 //! A node without room names a private blob to a seed. The seed reads it if it has credentials of its own and the node
 //! proves the key.
 
+use darner_mirror_store::ContentStore;
 use darner_mirror_swarm::SwarmKey;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
@@ -10,6 +11,7 @@ use darner_proto::peer::ResolveTarget;
 
 use super::{Caller, ContentService, Descriptor};
 use crate::content::access::checker::AccessChecker;
+use crate::content::access::links::PrivateLinks;
 use crate::content::downloads::{DownloadScope, Downloads, OpenedContent};
 use crate::content::sharing::PrivateSharing;
 
@@ -21,6 +23,23 @@ pub(crate) struct PrivateContent {
     pub(crate) downloads: Downloads,
     /// Decides which nodes may read what.
     pub(crate) sharing: PrivateSharing,
+}
+
+impl PrivateContent {
+    pub(crate) fn links(&self) -> &PrivateLinks {
+        self.checker.access().links()
+    }
+
+    pub(crate) fn store(&self) -> &ContentStore {
+        self.checker.access().store()
+    }
+
+    /// Announces what is stored until the process drains. Then it waits for running downloads, and flushes the store.
+    pub(crate) async fn run(self) {
+        self.sharing.announce().await;
+        self.downloads.idle().await;
+        self.checker.access().store().flush().await;
+    }
 }
 
 impl ContentService {
@@ -53,7 +72,7 @@ impl ContentService {
     }
 
     /// With which nodes the content is exchanged. For a private blob that may cost a request to upstream.
-    pub(super) async fn scope_of(&self, content: &Descriptor) -> DownloadScope {
+    pub(crate) async fn scope_of(&self, content: &Descriptor) -> DownloadScope {
         match (self.private_of(content), content.repository()) {
             (None, _) => DownloadScope::Public,
             (Some(private), Some(repository)) if content.manifest.is_none() => {

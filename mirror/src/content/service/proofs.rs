@@ -38,9 +38,11 @@ use super::unstored::into_chunks;
 use super::{
     CallerKind, ContentBody, ContentService, Descriptor, Freshness, OpenError, ResolveError,
 };
-use crate::content::downloads::provenance::{Provenance, is_manifest_proved, stated_senders};
-use crate::content::downloads::{ClientKind, ServedFrom};
+use crate::content::downloads::ClientKind;
+use crate::content::downloads::provenance::Provenance;
 use crate::content::names::links;
+use crate::content::senders::{is_manifest_proved, stated_senders};
+use crate::content::served_from::ServedFrom;
 use excerpts::{ExcerptCache, ExcerptHash, ExcerptRequest, ProofFailure};
 
 /// How long a runtime waits for the proof of presumed content.
@@ -267,13 +269,13 @@ impl ContentService {
         }
     }
 
-    pub(in crate::content) fn set_private_in_runtime(&self, blobs: HashSet<Digest>) {
+    pub(crate) fn set_private_in_runtime(&self, blobs: HashSet<Digest>) {
         *self.0.proofs.private_in_runtime.lock() = blobs;
     }
 
     /// Proves a file of the runtime, which all nodes can read afterwards. So no other node is trusted: the hash of the
     /// excerpt must match the file.
-    pub(in crate::content) async fn prove_runtime_file(
+    pub(crate) async fn prove_runtime_file(
         &self,
         repository: &Repository,
         digest: Digest,

@@ -79,11 +79,7 @@ impl ContentService {
     }
 
     /// Calls [`ContentService::protect`] here and at the owners, in the background.
-    pub(in crate::content) fn protect_in_cluster(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) {
+    pub(crate) fn protect_in_cluster(&self, repository: &Repository, target: &ResolveTarget) {
         let service = self.clone();
         let name = ResolveRequest {
             repository: repository.clone(),

@@ -20,10 +20,11 @@ use tokio::time::{Instant, timeout_at};
 use super::blocks::refuse_resolved;
 use super::resolution::Resolved;
 use super::resolve_call::ResolveCall;
-use super::{ContentService, Descriptor, Freshness, ManifestBytes};
+use super::{ContentService, Descriptor, Freshness};
 use crate::content::access::checker::{GrantedContent, OwnAnswer};
 use crate::content::access::logins::ClientLogin;
 use crate::content::names::{LookupAnswer, PublicContent, digest_of};
+use crate::content::served_from::ManifestBytes;
 
 /// No client waits for the operator's requests, so registries get more time.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -141,7 +142,7 @@ impl ContentService {
         let (name, deadline) = ((repository, target), caller.deadline);
         if let Some(imported) = self.0.imports.find(repository, target) {
             let imported = imported?;
-            return match Box::pin(self.0.imports.describe(name, &imported, deadline)).await {
+            return match Box::pin(self.describe_imported(name, &imported, deadline)).await {
                 Err(ResolveError::Unavailable(_)) => {
                     let by_digest = target.by_digest(imported.digest);
                     Box::pin(self.resolve_upstream(repository, &by_digest, caller)).await
@@ -154,7 +155,7 @@ impl ContentService {
         if let Err(ResolveError::Unavailable(_)) = resolved
             && let Some(imported) = self.0.imports.find(repository, target)
         {
-            return Box::pin(self.0.imports.describe(name, &imported?, deadline)).await;
+            return Box::pin(self.describe_imported(name, &imported?, deadline)).await;
         }
         resolved
     }

@@ -29,7 +29,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::open::NotStorable;
 use super::{ContentBody, ContentService, Descriptor, OpenError, chunks};
 use crate::content::downloads::pass_through::{PassThrough, PassThroughReason, has_enough_holders};
-use crate::content::downloads::{ClientKind, DownloadError, DownloadFailure, ServedFrom};
+use crate::content::downloads::{ClientKind, DownloadError, DownloadFailure};
+use crate::content::served_from::ServedFrom;
 
 /// Content that was used this recently may be on its way to other nodes.
 const IN_USE_FOR: Duration = Duration::from_secs(2);

@@ -1,5 +1,6 @@
 //! Records an order for an image or model as a pull, and any order's downloads as preheated traffic.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::name::{Reference, Repository};
@@ -11,7 +12,8 @@ use tokio::time::Instant;
 
 use super::failure::PreheatError;
 use super::resolve::PreheatContent;
-use crate::content::pulls::{PreheatedContent, PullClient, PullRecorder, PullRequest, PullTarget};
+use crate::content::observer::{ObservedRequest, PullClient, PullObserver as _, PullTarget};
+use crate::content::pulls::{PreheatedContent, PullRecorder};
 use crate::content::service::{Descriptor, FetchError};
 
 /// A seed may read for other nodes before it gets its own order. This bounds how much earlier, since a pin or a retried job
@@ -92,7 +94,7 @@ impl<'a> PreheatRecord<'a> {
     }
 
     /// `None` for a file.
-    fn begin_for_image(&self) -> Option<PullRequest> {
+    fn begin_for_image(&self) -> Option<Arc<dyn ObservedRequest>> {
         let OrderTarget::Image { image, tag, .. } = &self.order.target else {
             return None;
         };
@@ -102,12 +104,8 @@ impl<'a> PreheatRecord<'a> {
         Some(self.begin(&image.repository, PullTarget::Manifest(reference)))
     }
 
-    fn begin(&self, repository: &Repository, target: PullTarget) -> PullRequest {
-        let client = PullClient {
-            kind: PullKind::Preheat,
-            name: "",
-            key: (&self.order.id, self.began_at),
-        };
+    fn begin(&self, repository: &Repository, target: PullTarget) -> Arc<dyn ObservedRequest> {
+        let client = PullClient::new(PullKind::Preheat, "", (&self.order.id, self.began_at));
         self.pulls.begin(client, repository, target)
     }
 }

@@ -18,7 +18,7 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::Preheater;
 use super::failure::PreheatError;
-use crate::content::service::files::FileVersion;
+use crate::content::files::FileVersion;
 use crate::content::service::{Caller, ContentService, Descriptor, Freshness};
 
 #[derive(Debug, Default)]

@@ -4,55 +4,79 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
+use axum::body::Body;
 use axum::http::header::USER_AGENT;
-use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
+use axum::middleware::Next;
 use darner_mirror_http::ClientAddress;
+use http::{Request, Response};
 use tokio::time::Instant;
 
-use crate::content::downloads::ServedFrom;
+use super::body::{BodyEvent, watch};
+use crate::content::served_from::ServedFrom;
 
 /// The name in the log filter.
 const TARGET: &str = "access";
 
 /// Written when it is dropped, which is when the whole response was sent or the connection ended.
 #[derive(Debug)]
-pub(super) struct AccessLogEntry {
+struct AccessLogEntry {
     client: Option<IpAddr>,
     agent: Option<String>,
     method: Method,
-    /// The object, or the path if it is invalid.
     requested: String,
     status: StatusCode,
     from: Option<ServedFrom>,
     started_at: Instant,
-    pub(super) bytes: u64,
+    bytes: u64,
+}
+
+/// A response extension: the requested object, or the path if that is invalid.
+#[derive(Debug, Clone)]
+pub(crate) struct RequestedName(String);
+
+impl RequestedName {
+    pub(crate) fn set(response: &mut Response<Body>, name: &dyn Display) {
+        if is_on() {
+            response.extensions_mut().insert(Self(name.to_string()));
+        }
+    }
+}
+
+pub(super) fn is_on() -> bool {
+    tracing::enabled!(target: TARGET, tracing::Level::DEBUG)
+}
+
+pub(super) async fn log(request: Request<Body>, next: Next) -> Response<Body> {
+    let started_at = Instant::now();
+    let method = request.method().clone();
+    let agent = request.headers().get(USER_AGENT).cloned();
+    let client = request
+        .extensions()
+        .get::<ClientAddress>()
+        .and_then(|address| address.0);
+    let mut response = next.run(request).await;
+    let Some(RequestedName(requested)) = response.extensions_mut().remove() else {
+        return response;
+    };
+    let mut entry = AccessLogEntry {
+        client,
+        agent: agent.map(|agent| String::from_utf8_lossy(agent.as_bytes()).into_owned()),
+        method,
+        requested,
+        status: response.status(),
+        from: response.extensions().get().copied(),
+        started_at,
+        bytes: 0,
+    };
+    watch(response, move |event| entry.count(event))
 }
 
 impl AccessLogEntry {
-    /// `None` if the log filter does not include it.
-    pub(super) fn new(
-        parts: &Parts,
-        requested: &dyn Display,
-        started_at: Instant,
-        status: StatusCode,
-        from: Option<ServedFrom>,
-    ) -> Option<Box<Self>> {
-        if !tracing::enabled!(target: TARGET, tracing::Level::DEBUG) {
-            return None;
+    fn count(&mut self, event: BodyEvent<'_>) {
+        if let BodyEvent::Sent(bytes) = event {
+            self.bytes += bytes;
         }
-        let agent = parts.headers.get(USER_AGENT);
-        let address = parts.extensions.get::<ClientAddress>();
-        Some(Box::new(Self {
-            client: address.and_then(|ClientAddress(client)| *client),
-            agent: agent.map(|agent| String::from_utf8_lossy(agent.as_bytes()).into_owned()),
-            method: parts.method.clone(),
-            requested: requested.to_string(),
-            status,
-            from,
-            started_at,
-            bytes: 0,
-        }))
     }
 }
 

@@ -2,9 +2,83 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::middleware::Next;
+use darner_mirror_http::{BodyOutlet, UntilSent};
 use darner_mirror_limits::requests::MAX_QUEUED;
+use http::request::Parts;
+use http::{Request, Response};
+use http_body::Body as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
+
+use super::RequestAccounting;
+use super::metrics::RequestFailure;
+use crate::content::downloads::waits::Bottleneck;
+use crate::content::observer::ObservedRequest;
+
+/// Smaller responses need no permit: even one for each connection takes little memory.
+const SMALL: u64 = 16 << 10;
+
+/// The state of the layer [`admit`].
+#[derive(Debug, Clone)]
+pub(crate) struct AdmissionRule {
+    pub(crate) accounting: Arc<RequestAccounting>,
+    /// Responds to a request that got no permit, in the form that its client understands.
+    pub(crate) refuse: fn(Parts) -> Response<Body>,
+}
+
+pub(crate) async fn admit(
+    State(rule): State<AdmissionRule>,
+    Extension(outlet): Extension<BodyOutlet>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
+    let pull = request
+        .extensions()
+        .get::<Arc<dyn ObservedRequest>>()
+        .cloned();
+    match rule.accounting.admit(pull.as_deref()).await {
+        Some(permit) => hold(next.run(request).await, &outlet, Some(permit)),
+        None => (rule.refuse)(request.into_parts().0),
+    }
+}
+
+impl RequestAccounting {
+    /// Waits for a permit; `None` if none is available in time.
+    pub(crate) async fn admit(
+        &self,
+        pull: Option<&dyn ObservedRequest>,
+    ) -> Option<OwnedSemaphorePermit> {
+        pull.inspect(|pull| pull.wait_for(Bottleneck::REQUEST_LIMIT));
+        let permit = self.admission.enter(self.deadline()).await;
+        pull.inspect(|pull| pull.wait_for(Bottleneck::Registry));
+        if permit.is_none() {
+            self.metrics.failed(RequestFailure::Queue);
+        }
+        permit
+    }
+}
+
+/// Holds the permit of a request while its response is in memory. Responses that are sent from
+/// files release it (with TLS, only a few buffers of them are in memory): slow clients must not
+/// block others, and clients that request the same content get it at about the same time.
+pub(crate) fn hold(
+    mut response: Response<Body>,
+    outlet: &BodyOutlet,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Response<Body> {
+    let size = response.body().size_hint().exact();
+    let is_small = size.is_some_and(|size| size <= SMALL);
+    if let Some(permit) = permit.filter(|_| !is_small && !outlet.is_used()) {
+        response
+            .extensions_mut()
+            .insert(UntilSent::new(Arc::new(permit)));
+    }
+    response
+}
 
 /// First come, first served.
 #[derive(Debug)]

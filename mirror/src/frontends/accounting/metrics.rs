@@ -1,20 +1,35 @@
+//! Counts the requests of clients, and the bytes of their responses.
+
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderName, HeaderValue, StatusCode};
+use axum::middleware::Next;
 use darner_proto::figures::{BytesBySource, Figures};
 use darner_service::metrics::MetricsRegistry;
+use darner_service::traces::TraceParent;
+use http::{Request, Response, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
+use tokio::time::Instant;
 
-use crate::content::downloads::ServedFrom;
+use super::RequestAccounting;
+use super::body::{BodyEvent, watch, without_implied_length};
+use crate::content::observer::ObservedRequest;
+use crate::content::served_from::ServedFrom;
+use crate::frontends::respond::{SOURCE, insert};
 
+const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
 /// The buckets range from a response served from memory to the first-byte timeout.
 const FIRST_BYTE_BUCKETS: [f64; 12] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 3.0, 10.0,
 ];
 
+/// A response extension. Responses with files have none, since their front end has its own metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestKind {
     Ping,
@@ -102,6 +117,40 @@ pub(crate) struct RequestMetrics {
     all_errors: Counter,
 }
 
+pub(super) async fn count(
+    State(accounting): State<Arc<RequestAccounting>>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
+    let started_at = Instant::now();
+    let method = request.method().clone();
+    let is_open_range = request
+        .headers()
+        .get(header::RANGE)
+        .is_some_and(|range| range.as_bytes().ends_with(b"-"));
+    let mut response = without_implied_length(&method, next.run(request).await);
+    let mut sent = accounting
+        .metrics
+        .count_head(&mut response, started_at.elapsed());
+    if let Some(pull) = response
+        .extensions_mut()
+        .remove::<Arc<dyn ObservedRequest>>()
+    {
+        if is_open_range {
+            sent = sent.and_then(|sent| pull.count_without_overlap(sent));
+        }
+        response = super::pulls::follow(response, pull);
+    }
+    watch(response, move |event| match (event, &sent) {
+        (BodyEvent::Sent(bytes), Some(sent)) => _ = sent.inc_by(bytes),
+        (BodyEvent::Failed(error), _) => {
+            tracing::warn!(%error, "a response was cut off, because its source failed");
+            accounting.metrics.failed(RequestFailure::Cut);
+        }
+        _ => {}
+    })
+}
+
 impl RequestMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self {
@@ -154,12 +203,25 @@ impl RequestMetrics {
         figures.errors = self.all_errors.get();
     }
 
-    pub(crate) fn answered(
-        &self,
-        kind: RequestKind,
-        status: StatusCode,
-        source: Option<ServedFrom>,
-    ) {
+    /// Also names the source and the delay in headers. Returns the counter for the body, if that is content.
+    fn count_head(&self, response: &mut Response<Body>, elapsed: Duration) -> Option<Counter> {
+        let source = response.extensions().get::<ServedFrom>().copied();
+        self.answered(*response.extensions().get()?, response.status(), source);
+        let source = source?;
+        let headers = response.headers_mut();
+        headers.insert(SOURCE, HeaderValue::from_static(source.as_str()));
+        let milliseconds = elapsed.as_secs_f64() * 1000.0;
+        insert(
+            headers,
+            SERVER_TIMING,
+            format!("first;dur={milliseconds:.1}"),
+        );
+        self.first_byte(source, elapsed);
+        TraceParent::current().text("darner.source", source.as_str());
+        Some(self.bytes(source))
+    }
+
+    fn answered(&self, kind: RequestKind, status: StatusCode, source: Option<ServedFrom>) {
         let status = match status.as_u16() / 100 {
             1 => "1xx",
             2 => "2xx",
@@ -177,7 +239,7 @@ impl RequestMetrics {
         self.all_requests.inc();
     }
 
-    pub(crate) fn first_byte(&self, source: ServedFrom, after: Duration) {
+    fn first_byte(&self, source: ServedFrom, after: Duration) {
         let source = source.as_str();
         self.first_byte
             .get_or_create(&SourceLabel { source })
@@ -185,7 +247,7 @@ impl RequestMetrics {
     }
 
     /// The byte counter of one source, which the response increments while it is sent.
-    pub(crate) fn bytes(&self, source: ServedFrom) -> Counter {
+    fn bytes(&self, source: ServedFrom) -> Counter {
         let source = source.as_str();
         self.served_bytes
             .get_or_create(&SourceLabel { source })

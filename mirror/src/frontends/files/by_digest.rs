@@ -8,9 +8,11 @@ use darner_proto::digest::Digest;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout};
 
-use super::{FileFront, FileRefusal, content_call};
+use super::{FileFront, content_call};
+use crate::content::files::{PutError, PutOptions, ResolveFileError};
 use crate::content::service::OpenError;
-use crate::content::service::files::{PUT_STALL_TIMEOUT, PutError, PutOptions, ResolveFileError};
+use crate::frontends::accounting::body::PUT_STALL_TIMEOUT;
+use crate::frontends::refusal::TextRefusal;
 use crate::frontends::respond::{insert, respond};
 
 #[derive(Debug)]
@@ -27,7 +29,7 @@ impl FileFront {
         &self,
         request: &ByDigest<'_>,
         outlet: &BodyOutlet,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let digest = request.digest;
         let file = self.files.resolve(digest, request.deadline).await?;
         let mut described = HeaderMap::new();
@@ -38,7 +40,7 @@ impl FileFront {
             Err(OpenError::TimedOut) => Err(ResolveFileError::TimedOut.into()),
             Err(OpenError::Mismatch | OpenError::NoSource | OpenError::Upstream(_)) => {
                 let message = format!("the nodes that hold {digest} did not deliver it");
-                Err(FileRefusal::new(StatusCode::BAD_GATEWAY, message))
+                Err(TextRefusal::new(StatusCode::BAD_GATEWAY, message))
             }
             Err(error) => Err(error.into()),
         }
@@ -51,7 +53,7 @@ impl FileFront {
         options: PutOptions,
         body: Body,
         expects_continue: bool,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let mut body = body.into_data_stream();
         let stored = self.files.put(digest, size, options, &mut body).await;
         // A client that is still sending would see a broken connection instead of the response.
@@ -66,7 +68,7 @@ impl FileFront {
     }
 }
 
-impl From<ResolveFileError> for FileRefusal {
+impl From<ResolveFileError> for TextRefusal {
     fn from(error: ResolveFileError) -> Self {
         let status = match error {
             ResolveFileError::Blocked(_) => StatusCode::FORBIDDEN,
@@ -77,7 +79,7 @@ impl From<ResolveFileError> for FileRefusal {
     }
 }
 
-impl From<PutError> for FileRefusal {
+impl From<PutError> for TextRefusal {
     fn from(error: PutError) -> Self {
         let status = match error {
             PutError::Blocked(_) => StatusCode::FORBIDDEN,

@@ -6,7 +6,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout_at;
 
 use super::metrics::FileOutcome;
-use super::{FileFront, FileRefusal, FileRequest};
+use super::{FileFront, FileRequest};
+use crate::frontends::refusal::TextRefusal;
 
 /// Headers for one connection (RFC 9110, section 7.6.1), or for this node only.
 const HOP_BY_HOP_HEADERS: [HeaderName; 8] = [
@@ -32,7 +33,7 @@ impl FileFront {
         &self,
         request: &FileRequest<'_>,
         body: Option<Body>,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
         let headers = end_to_end(request.headers);
         let has_body = body.is_some();
         let body = body.map(|body| {
@@ -53,7 +54,7 @@ impl FileFront {
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => {
                 let message = "its host did not answer in time";
-                return Err(FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
+                return Err(TextRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
             }
         };
         if request.method.is_safe() {

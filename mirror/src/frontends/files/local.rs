@@ -11,22 +11,33 @@
 //! signed URLs do not appear in logs of paths. A web page could make the name of its own site
 //! resolve to this address, so only requests to local host names are served.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use axum::middleware::from_fn_with_state;
+use axum::response::IntoResponse as _;
+use axum::routing::any;
+use axum::{Extension, Router};
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_store::MAX_TTL_SECONDS;
+use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
 use darner_proto::digest::Digest;
 use darner_service::settings::RouteTo;
-use http::uri::Authority;
-use hyper::body::Incoming;
 use tokio::time::Instant;
-use url::{Host, Url};
+use url::Url;
 
 use super::by_digest::ByDigest;
-use super::{FileFront, FileRefusal, FileRequest};
-use crate::content::service::files::{MAX_REPLICAS, PutOptions};
+use super::{FileFront, FileRequest};
+use crate::content::files::{MAX_REPLICAS, PutOptions};
+use crate::frontends::accounting::BUSY;
+use crate::frontends::accounting::admission::{AdmissionRule, admit};
+use crate::frontends::operator::has_local_host_header;
+use crate::frontends::refusal::TextRefusal;
+use crate::frontends::subtree::subtree;
 
 /// Header with the full URL of a file.
 pub const URL: &str = "darner-url";
@@ -38,32 +49,40 @@ pub const TTL: &str = "darner-ttl";
 /// Header with the number of other nodes that must hold a file.
 pub const REPLICAS: &str = "darner-replicas";
 
-pub(crate) fn is_ours(path: &str) -> bool {
-    let rest = path.strip_prefix("/file");
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-}
+pub(crate) const PATH: &str = "/file";
 
 impl FileFront {
-    pub(crate) async fn local(
-        &self,
-        request: Request<Incoming>,
-        deadline: Instant,
-        outlet: &BodyOutlet,
-    ) -> Response<Body> {
-        let answered = self.try_serve_local(request, deadline, outlet).await;
-        answered.unwrap_or_else(FileRefusal::into_response)
+    /// Files are only for programs on this machine, so a listener at another address refuses them.
+    pub(crate) fn routes(&self, listen: SocketAddr) -> Router {
+        if !listen.ip().is_loopback() {
+            let message = "files are served only if [registry] listen is a loopback address";
+            return subtree(
+                PATH,
+                any(async move || TextRefusal::new(StatusCode::FORBIDDEN, message)),
+            );
+        }
+        let admission = AdmissionRule {
+            accounting: self.accounting.clone(),
+            refuse: |_| TextRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY).into_response(),
+        };
+        let serve = async |State(front): State<Arc<Self>>, Extension(outlet), request| {
+            front.serve_local(request, &outlet).await
+        };
+        let routes = subtree(PATH, any(serve).with_state(Arc::new(self.clone())));
+        self.accounting
+            .observe(routes.route_layer(from_fn_with_state(admission, admit)))
     }
 
-    async fn try_serve_local(
+    async fn serve_local(
         &self,
-        request: Request<Incoming>,
-        deadline: Instant,
+        request: Request<Body>,
         outlet: &BodyOutlet,
-    ) -> Result<Response<Body>, FileRefusal> {
+    ) -> Result<Response<Body>, TextRefusal> {
+        let deadline = Instant::now() + FILE_HEADERS_TIMEOUT;
         let (parts, body) = request.into_parts();
         if !has_local_host_header(&parts.headers) {
             let message = "files are served only under the names localhost and 127.0.0.1";
-            return Err(FileRefusal::new(StatusCode::FORBIDDEN, message));
+            return Err(TextRefusal::new(StatusCode::FORBIDDEN, message));
         }
         let named = parts.uri.path().strip_prefix("/file/");
         let reads = matches!(parts.method, Method::GET | Method::HEAD);
@@ -94,49 +113,34 @@ impl FileFront {
                 let size = length(&parts.headers)?;
                 let options = options(&parts.headers)?;
                 let expects_continue = parts.headers.contains_key(header::EXPECT);
-                self.put(digest, size, options, Body::new(body), expects_continue)
+                self.put(digest, size, options, body, expects_continue)
                     .await
             }
             _ => {
                 let message =
                     "files are read with GET and HEAD, and stored with PUT by their digest";
-                Err(FileRefusal::new(StatusCode::METHOD_NOT_ALLOWED, message))
+                Err(TextRefusal::new(StatusCode::METHOD_NOT_ALLOWED, message))
             }
         }
     }
 }
 
-/// Whether the client used a local host name. The listener is on a loopback address if files are
-/// served.
-pub(crate) fn has_local_host_header(headers: &HeaderMap) -> bool {
-    let host = headers.get(header::HOST).and_then(|host| {
-        let host: Authority = host.to_str().ok()?.parse().ok()?;
-        Host::parse(host.host()).ok()
-    });
-    match host {
-        Some(Host::Domain(name)) => name == "localhost",
-        Some(Host::Ipv4(address)) => address.is_loopback(),
-        Some(Host::Ipv6(address)) => address.to_canonical().is_loopback(),
-        None => false,
-    }
+fn bad(message: impl Into<String>) -> TextRefusal {
+    TextRefusal::new(StatusCode::BAD_REQUEST, message)
 }
 
-fn bad(message: impl Into<String>) -> FileRefusal {
-    FileRefusal::new(StatusCode::BAD_REQUEST, message)
-}
-
-fn url(headers: &HeaderMap) -> Result<Url, FileRefusal> {
+fn url(headers: &HeaderMap) -> Result<Url, TextRefusal> {
     let text = headers.get(URL).and_then(|value| value.to_str().ok());
     let text = text.ok_or_else(|| bad(format!("the header {URL} contains no URL")))?;
     Url::parse(text).map_err(|error| bad(format!("the header {URL} contains no URL: {error}")))
 }
 
-fn digest(text: &str) -> Result<Digest, FileRefusal> {
+fn digest(text: &str) -> Result<Digest, TextRefusal> {
     let text = text.replace("%3A", ":");
     text.parse().map_err(|invalid| bad(format!("{invalid}")))
 }
 
-fn digest_in(headers: &HeaderMap) -> Result<Option<Digest>, FileRefusal> {
+fn digest_in(headers: &HeaderMap) -> Result<Option<Digest>, TextRefusal> {
     let Some(value) = headers.get(DIGEST) else {
         return Ok(None);
     };
@@ -145,7 +149,7 @@ fn digest_in(headers: &HeaderMap) -> Result<Option<Digest>, FileRefusal> {
     digest(text).map(Some)
 }
 
-fn options(headers: &HeaderMap) -> Result<PutOptions, FileRefusal> {
+fn options(headers: &HeaderMap) -> Result<PutOptions, TextRefusal> {
     let number = |name: &str, max: u64| match headers.get(name) {
         None => Ok(None),
         Some(value) => {
@@ -162,51 +166,18 @@ fn options(headers: &HeaderMap) -> Result<PutOptions, FileRefusal> {
     })
 }
 
-fn length(headers: &HeaderMap) -> Result<u64, FileRefusal> {
+fn length(headers: &HeaderMap) -> Result<u64, TextRefusal> {
     let length = headers.get(header::CONTENT_LENGTH);
     let length = length.and_then(|value| value.to_str().ok()?.parse().ok());
     length.ok_or_else(|| {
         let message = "Content-Length must be the size of the file";
-        FileRefusal::new(StatusCode::LENGTH_REQUIRED, message)
+        TextRefusal::new(StatusCode::LENGTH_REQUIRED, message)
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_exact_path_names_match() {
-        assert!(is_ours("/file") && is_ours("/file/") && is_ours("/file/sha256:x"));
-        assert!(!is_ours("/files") && !is_ours("/v2/file") && !is_ours("/"));
-    }
-
-    #[test]
-    fn dns_rebinding_is_refused() {
-        let request = |host: &str| {
-            let host = (header::HOST, host.parse().unwrap());
-            has_local_host_header(&HeaderMap::from_iter([host]))
-        };
-        for ours in [
-            "localhost:5000",
-            "LOCALHOST",
-            "127.0.0.1:5000",
-            "127.8.8.8",
-            "[::1]:5000",
-        ] {
-            assert!(request(ours), "{ours}");
-        }
-        for other in [
-            "evil.example:5000",
-            "localhost.evil.example",
-            "10.0.0.1",
-            "[2001:db8::1]",
-            "",
-        ] {
-            assert!(!request(other), "{other}");
-        }
-        assert!(!has_local_host_header(&HeaderMap::new()));
-    }
 
     #[test]
     fn invalid_file_requests_are_refused() {

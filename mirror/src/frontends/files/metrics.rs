@@ -3,7 +3,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 
-use crate::content::downloads::ServedFrom;
+use crate::content::served_from::ServedFrom;
 
 /// Clones share the counters.
 #[derive(Debug, Clone, Default)]

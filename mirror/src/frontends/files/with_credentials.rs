@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, header};
 
 use super::forward::end_to_end;
 use super::{FileFront, FileRequest};
-use crate::content::service::files::FileVersion;
+use crate::content::files::FileVersion;
 
 /// Headers that say which bytes are requested, and nothing about the client.
 const BYTE_SELECTION_HEADERS: [header::HeaderName; 8] = [

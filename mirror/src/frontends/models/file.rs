@@ -7,8 +7,10 @@
 
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
+use axum::response::IntoResponse as _;
 use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
 use darner_mirror_upstream::hub::listing::HubFile;
 use darner_proto::digest::Digest;
@@ -24,8 +26,11 @@ use super::lists::KnownRevision;
 use super::{ModelCall, NotShared, answers, caller};
 use crate::content::downloads::ClientKind;
 use crate::content::service::{Descriptor, OpenError, ResolveError};
+use crate::frontends::accounting::access_log::RequestedName;
+use crate::frontends::accounting::admission::hold;
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
-use crate::frontends::files::{FileRefusal, FileRequest};
+use crate::frontends::files::FileRequest;
+use crate::frontends::refusal::TextRefusal;
 use crate::frontends::respond::{ContentCall, Reply, conditions, respond};
 
 /// `huggingface_hub` reads larger files only by Xet, the hub's own transfer protocol.
@@ -136,9 +141,9 @@ impl ModelFileCall<'_> {
         TraceParent::current().text("darner.object", &object);
         let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
         loop {
-            let mut accounted = accounting.begin(self.call.outlet, self.call.pull);
-            let deadline = accounted.deadline();
-            let sent = if accounted.admit().await {
+            let deadline = accounting.deadline();
+            let permit = accounting.admit(self.call.pull).await;
+            let sent = if permit.is_some() {
                 self.attempt(deadline).await
             } else {
                 Err(OpenError::TimedOut)
@@ -155,13 +160,14 @@ impl ModelFileCall<'_> {
                 Err(error) => {
                     accounting.metrics.failed(RequestFailure::Source);
                     Reply::from(match error {
-                        OpenError::CannotResume => FileRefusal::from(error).into_response(),
+                        OpenError::CannotResume => TextRefusal::from(error).into_response(),
                         _ => self.explain_failure().await?,
                     })
                 }
             };
-            let requested = format_args!("{repository}/{object}");
-            return Ok(accounted.finish(self.call.head, RequestKind::Blob, &requested, reply));
+            let mut response = (Extension(RequestKind::Blob), reply).into_response();
+            RequestedName::set(&mut response, &format_args!("{repository}/{object}"));
+            return Ok(hold(response, self.call.outlet, permit));
         }
     }
 
@@ -186,7 +192,7 @@ impl ModelFileCall<'_> {
         }
         let message = "no source delivered this file with the hash that the hub lists for it; \
             see the mirror's log";
-        Ok(FileRefusal::new(StatusCode::BAD_GATEWAY, message).into_response())
+        Ok(TextRefusal::new(StatusCode::BAD_GATEWAY, message).into_response())
     }
 
     async fn attempt(&self, deadline: Instant) -> Result<Reply, OpenError> {

@@ -5,12 +5,14 @@
 
 use axum::body::Body;
 use axum::http::{Method, Response, StatusCode, header};
+use axum::response::IntoResponse as _;
 use darner_proto::hub::{HubKind, REGISTRY};
 use serde_json::{Map, Value};
 use url::Url;
 
 use super::ModelCall;
-use crate::frontends::files::{FileRefusal, FileRequest};
+use crate::frontends::files::FileRequest;
+use crate::frontends::refusal::TextRefusal;
 
 /// Versions of `huggingface_hub` from this one on take an endpoint with a path.
 const FIRST_WITH_PATHS: (u32, u32) = (2, 0);
@@ -34,7 +36,7 @@ impl ModelCall<'_> {
         let (mut head, body) = self.forward(&request, body).await.into_parts();
         let Ok(body) = axum::body::to_bytes(body, MAX_RESPONSE).await else {
             let message = "the hub's response broke off, or is larger than 4 MiB; the hub may have made the change";
-            return FileRefusal::new(StatusCode::BAD_GATEWAY, message).into_response();
+            return TextRefusal::new(StatusCode::BAD_GATEWAY, message).into_response();
         };
         let body = self.with_readable_url(&body).map_or(body, Into::into);
         head.headers

@@ -220,14 +220,14 @@ fn located(headers: &HeaderMap) -> Result<Option<FileLocation>, Invalid> {
     }))
 }
 
-pub(super) fn value(query: &str, name: &'static str) -> Result<String, Invalid> {
+pub(crate) fn value(query: &str, name: &'static str) -> Result<String, Invalid> {
     let mut pairs = url::form_urlencoded::parse(query.as_bytes());
     let found = pairs.find(|(key, _)| key == name);
     let found = found.map(|(_, value)| value.into_owned());
     found.ok_or_else(|| Invalid::new(name, "is missing"))
 }
 
-pub(super) fn parse_size(query: &str) -> Result<u64, Invalid> {
+pub(crate) fn parse_size(query: &str) -> Result<u64, Invalid> {
     let size = value(query, "size")?.parse().ok();
     size.filter(|size| *size <= MAX_SIZE)
         .ok_or_else(|| Invalid::new("size", "is not a valid size"))

@@ -1,14 +1,16 @@
 //! Requests by another node to download and hold a file that was put into the cluster there. The
 //! node repeats the request until this one holds the file.
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use darner_mirror_store::{ContentTtl, MAX_TTL_SECONDS, OfferedBlob, StoreError};
+use darner_mirror_store::{ContentTtl, MAX_TTL_SECONDS, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::HELD_BYTES;
+use futures_util::future::BoxFuture;
 
 use super::availability::{parse_size, value};
 use super::{PeerServerState, PieceRefusal};
@@ -18,6 +20,11 @@ use crate::content::downloads::OpenedContent;
 pub const MAX_HOLDS: usize = 16;
 /// The delay that a node is told when no permit is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Learns which stored content another node wants this one to keep.
+pub trait HoldObserver: Debug + Send + Sync {
+    fn held(&self, digest: Digest, size: u64) -> BoxFuture<'_, ()>;
+}
 
 /// `POST /tasks/<digest>/hold?size=…[&seconds=…]`: returns how many bytes this node holds.
 pub(super) async fn hold(
@@ -45,16 +52,7 @@ pub(super) async fn hold(
                 let ttl = ContentTtl::lasting(Duration::from_secs(seconds), true);
                 serving.store.set_ttl(&digest, size, ttl)?;
             }
-            // A node of version 0.2.0 asks for copies of imported content in this way.
-            serving
-                .imports
-                .holder()
-                .claim(OfferedBlob {
-                    digest,
-                    size,
-                    upload: None,
-                })
-                .await;
+            serving.hold_observer.held(digest, size).await;
             size
         }
         None => download_progress(&serving, &digest, size).await?,

@@ -1,15 +1,18 @@
 //! Serves pieces of private blobs to the members that prove their keys, and proves the key in return. Any other request
 //! gets the same response as one for content that this node lacks.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::{Request, Uri};
 use axum::response::{IntoResponse as _, Response};
 use darner_mirror_swarm::{Prover, SwarmKey};
 use darner_proto::digest::Digest;
 use darner_proto::file::FILE_URL;
 use darner_proto::id::{Role, TaskId};
-use darner_proto::peer::{KEY_PROOF, PATH_PREFIX};
+use darner_proto::peer::{KEY_PROOF, PATH_PREFIX, PRIVATE_PREFIX};
 use darner_service::identity::TlsSessionId;
 use http::request::Parts;
 use tower::ServiceExt as _;
@@ -19,16 +22,34 @@ use crate::content::service::PrivateContent;
 use crate::content::sharing::{PrivateSharing, SharedBlob};
 
 #[derive(Debug)]
-pub struct PrivatePieces {
+pub(super) struct PrivatePieces {
     sharing: PrivateSharing,
     /// The routes for pieces, over the private store.
     routes: Router,
     public: PeerServerState,
 }
 
+pub(super) async fn serve(
+    State(private): State<Arc<PrivatePieces>>,
+    request: Request<Body>,
+) -> Response {
+    let (mut head, body) = request.into_parts();
+    let Some((blob, session, uri)) = private.admit(&head).await else {
+        return PieceRefusal::NotHeld.into_response();
+    };
+    head.uri = uri;
+    head.extensions.insert(super::ProvedTask(blob.key.task()));
+    head.headers.remove(FILE_URL);
+    let request = Request::from_parts(head, body);
+    let Ok(mut response) = private.routes.clone().oneshot(request).await;
+    let headers = response.headers_mut();
+    blob.key.add_proof(Prover::Parent, &session, headers);
+    response
+}
+
 impl PrivatePieces {
     /// Limits and queues are shared with `public`.
-    pub(crate) fn new(public: &PeerServerState, private: &PrivateContent) -> Self {
+    pub(super) fn new(public: &PeerServerState, private: &PrivateContent) -> Self {
         let routes = piece_routes().with_state(PeerServerState {
             store: private.checker.access().store().clone(),
             downloads: private.downloads.clone(),
@@ -43,26 +64,15 @@ impl PrivatePieces {
         }
     }
 
-    /// `path` is what follows the prefix for private content.
-    pub(super) async fn answer(&self, path: &str, request: Request<Body>) -> Response {
-        let (mut head, body) = request.into_parts();
-        let Some((blob, session, uri)) = self.admit(path, &head).await else {
-            return PieceRefusal::NotHeld.into_response();
-        };
-        head.uri = uri;
-        head.extensions.insert(super::ProvedTask(blob.key.task()));
-        head.headers.remove(FILE_URL);
-        let request = Request::from_parts(head, body);
-        let Ok(mut response) = self.routes.clone().oneshot(request).await;
-        let headers = response.headers_mut();
-        blob.key.add_proof(Prover::Parent, &session, headers);
-        response
-    }
-
     /// Checks the child's proof. Returns the blob, and the same request by its digest.
-    async fn admit(&self, path: &str, head: &Parts) -> Option<(SharedBlob, TlsSessionId, Uri)> {
+    async fn admit(&self, head: &Parts) -> Option<(SharedBlob, TlsSessionId, Uri)> {
         let session = (*head.extensions.get::<Option<TlsSessionId>>()?)?;
-        let (task, rest) = path.strip_prefix("/tasks/")?.split_once('/')?;
+        let (task, rest) = head
+            .uri
+            .path()
+            .strip_prefix(PRIVATE_PREFIX)?
+            .strip_prefix("/tasks/")?
+            .split_once('/')?;
         let task = Digest::parse_key(task).ok()?;
         // A child's first request on a connection has none.
         head.headers.get(KEY_PROOF)?;

@@ -4,14 +4,14 @@ use axum::http::{StatusCode, Uri};
 use darner_proto::name::RegistryName;
 use url::Url;
 
-use crate::frontends::files::FileRefusal;
+use crate::frontends::refusal::TextRefusal;
 
-fn bad(message: &str) -> FileRefusal {
-    FileRefusal::new(StatusCode::BAD_REQUEST, message)
+fn bad(message: &str) -> TextRefusal {
+    TextRefusal::new(StatusCode::BAD_REQUEST, message)
 }
 
 /// The full URL of a request other than CONNECT.
-pub(super) fn absolute(uri: &Uri) -> Result<Url, FileRefusal> {
+pub(super) fn absolute(uri: &Uri) -> Result<Url, TextRefusal> {
     if uri.scheme_str() != Some("http") {
         let message = "this is a forward proxy, which accepts http:// URLs and CONNECT";
         return Err(bad(message));
@@ -26,7 +26,7 @@ pub(super) fn absolute(uri: &Uri) -> Result<Url, FileRefusal> {
 
 /// `host:port` of CONNECT. Parsed like URLs in browsers, so that all ways to write an address are
 /// recognised.
-pub(super) fn authority(uri: &Uri) -> Result<Url, FileRefusal> {
+pub(super) fn authority(uri: &Uri) -> Result<Url, TextRefusal> {
     let expected = "CONNECT needs host:port";
     let authority = uri.authority().ok_or_else(|| bad(expected))?.as_str();
     if uri.scheme().is_some() || authority.contains('@') {
@@ -46,7 +46,7 @@ pub(super) fn authority(uri: &Uri) -> Result<Url, FileRefusal> {
 }
 
 /// The path of a request within an intercepted connection to `base`.
-pub(super) fn within(base: &Url, uri: &Uri) -> Result<Url, FileRefusal> {
+pub(super) fn within(base: &Url, uri: &Uri) -> Result<Url, TextRefusal> {
     let target = uri.path_and_query().filter(|_| uri.scheme().is_none());
     let target = target.ok_or_else(|| bad("a path is expected here"))?;
     let mut url = base.clone();
@@ -63,7 +63,7 @@ pub(super) fn is_image_content(url: &Url) -> bool {
 }
 
 /// Converts the URL to one for the registry front end.
-pub(super) fn registry_front_uri(url: &Url, registry: &RegistryName) -> Result<Uri, FileRefusal> {
+pub(super) fn registry_front_uri(url: &Url, registry: &RegistryName) -> Result<Uri, TextRefusal> {
     let mut query = url::form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(url.query_pairs());
     query.append_pair("ns", registry.as_str());

@@ -26,9 +26,9 @@ use darner_service::identity::PeerCaller;
 use tokio::time::{Instant, timeout_at};
 
 use super::RegistryFront;
+use super::call::RegistryCall;
 use super::logins::{SentLogin, TOKEN_PATH};
 use super::refusal::RegistryRefusal;
-use super::serve::RegistryCall;
 use crate::content::names::is_down;
 use crate::content::service::ResolveError;
 use crate::frontends::respond::Reply;

@@ -21,11 +21,12 @@ use futures_util::StreamExt as _;
 use tokio::time::timeout_at;
 
 use super::RegistryFront;
+use super::call::RegistryCall;
 use super::refusal::{OciErrorCode, RegistryRefusal, is_oci_error_body, json_response};
 use super::request::RequestedObject;
-use super::serve::{CONTENT_DIGEST, RegistryCall};
+use super::serve::CONTENT_DIGEST;
 use crate::content::access::is_basic;
-use crate::content::downloads::ServedFrom;
+use crate::content::served_from::ServedFrom;
 use crate::content::service::chunks;
 use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::range::{WantedRange, wanted};

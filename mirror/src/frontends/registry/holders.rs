@@ -7,57 +7,60 @@
 //! `nodes` are other nodes that the scheduler names, a limited number with the nearest first.
 //! Schedulers know public content only, so private content is never reported. A blocked digest gets 403.
 
+use std::sync::Arc;
+
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::{Method, Response, StatusCode};
 use darner_proto::digest::Digest;
+use http::Uri;
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::RegistryFront;
 use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 
-/// The part of the path after the prefix, if it has this prefix.
-pub(super) fn digest_in_path(path: &str) -> Option<&str> {
-    path.strip_prefix("/holders/")
-}
-
-impl RegistryFront {
-    pub(super) async fn holders(
-        &self,
-        method: &Method,
-        digest: &str,
-        deadline: Instant,
-    ) -> Response<Body> {
-        if !self.is_loopback_listener {
-            let message = "this path is only for programs on the mirror's own machine";
-            let status = StatusCode::FORBIDDEN;
-            return RegistryRefusal::new(status, OciErrorCode::Denied, message).into_response();
-        }
-        if method != Method::GET {
-            let message = "this path accepts only GET";
-            let status = StatusCode::METHOD_NOT_ALLOWED;
-            return RegistryRefusal::new(status, OciErrorCode::Unsupported, message)
+pub(super) async fn serve(
+    State(front): State<Arc<RegistryFront>>,
+    method: Method,
+    uri: Uri,
+) -> Response<Body> {
+    if !front.is_loopback_listener {
+        let message = "this path is only for programs on the mirror's own machine";
+        let status = StatusCode::FORBIDDEN;
+        return RegistryRefusal::new(status, OciErrorCode::Denied, message).into_response();
+    }
+    if method != Method::GET {
+        let message = "this path accepts only GET";
+        let status = StatusCode::METHOD_NOT_ALLOWED;
+        return RegistryRefusal::new(status, OciErrorCode::Unsupported, message).into_response();
+    }
+    let digest: Digest = match uri
+        .path()
+        .trim_start_matches("/holders/")
+        .replace("%3A", ":")
+        .parse()
+    {
+        Ok(digest) => digest,
+        Err(invalid) => {
+            let message = format!("{invalid}");
+            let status = StatusCode::BAD_REQUEST;
+            return RegistryRefusal::new(status, OciErrorCode::DigestInvalid, message)
                 .into_response();
         }
-        let digest: Digest = match digest.replace("%3A", ":").parse() {
-            Ok(digest) => digest,
-            Err(invalid) => {
-                let message = format!("{invalid}");
-                let status = StatusCode::BAD_REQUEST;
-                return RegistryRefusal::new(status, OciErrorCode::DigestInvalid, message)
-                    .into_response();
-            }
-        };
-        let holders = match self.content.holders(&digest, deadline).await {
-            Ok(holders) => holders,
-            Err(blocked) => {
-                let status = StatusCode::FORBIDDEN;
-                return RegistryRefusal::new(status, OciErrorCode::Denied, blocked.to_string())
-                    .into_response();
-            }
-        };
-        let nodes: Vec<_> = holders.nodes.iter().map(|host| host.id.as_str()).collect();
-        let body = json!({"here": holders.is_here, "nodes": nodes}).to_string();
-        json_response(StatusCode::OK, body.into())
-    }
+    };
+    let holders = match front
+        .content
+        .holders(&digest, front.accounting.deadline())
+        .await
+    {
+        Ok(holders) => holders,
+        Err(blocked) => {
+            let status = StatusCode::FORBIDDEN;
+            return RegistryRefusal::new(status, OciErrorCode::Denied, blocked.to_string())
+                .into_response();
+        }
+    };
+    let nodes: Vec<_> = holders.nodes.iter().map(|host| host.id.as_str()).collect();
+    let body = json!({"here": holders.is_here, "nodes": nodes}).to_string();
+    json_response(StatusCode::OK, body.into())
 }

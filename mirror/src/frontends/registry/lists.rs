@@ -15,8 +15,8 @@ use futures_util::StreamExt as _;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
+use super::call::RegistryCall;
 use super::refusal::RegistryRefusal;
-use super::serve::RegistryCall;
 use super::{RegistryFront, link};
 use crate::frontends::respond::Reply;
 

@@ -8,7 +8,10 @@
 mod sealed;
 mod token_request;
 
+use std::sync::Arc;
+
 use axum::body::{Body, to_bytes};
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use darner_mirror_limits::requests::MAX_LOGIN_FORM;
@@ -18,7 +21,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
 use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
-use super::{RegistryFront, challenge, request};
+use super::{RegistryFront, request};
 use crate::content::access::RandomKeyError;
 use crate::content::access::logins::ClientLogin;
 use sealed::{ANONYMOUS_TOKEN, TOKEN_LIFE, TokenSeal, own_token};
@@ -50,6 +53,10 @@ impl Logins {
             stored_for: stored_for.to_vec(),
             seal: TokenSeal::new()?,
         })
+    }
+
+    pub(super) fn takes_stored(&self) -> bool {
+        !self.stored_for.is_empty()
     }
 
     pub(super) fn is_stored_for(&self, registry: &RegistryName) -> bool {
@@ -85,31 +92,24 @@ impl SentLogin {
     }
 }
 
-impl RegistryFront {
-    /// Answers requests for a token, and a ping that must demand one. `None` for other requests.
-    pub(super) async fn serve_login(
-        &self,
-        parts: &Parts,
-        body: Body,
-        deadline: Instant,
-    ) -> Option<Response<Body>> {
-        let (path, takes_stored) = (parts.uri.path(), !self.logins.stored_for.is_empty());
-        let registry = match path.strip_prefix(TOKEN_PATH) {
-            Some("") if takes_stored => None,
-            Some(rest) if self.is_loopback_listener => {
-                Some(request::of_path(rest.strip_prefix('/')?)?)
-            }
-            _ => {
-                let demands_token = takes_stored
-                    && request::is_ping(path)
-                    && !parts.headers.contains_key(header::AUTHORIZATION);
-                return demands_token.then(|| challenge::for_stored_login(parts));
-            }
-        };
-        let issued = Box::pin(self.issue_token(registry, parts, body, deadline)).await;
-        Some(issued.unwrap_or_else(RegistryRefusal::into_response))
-    }
+pub(super) async fn serve_token(
+    State(front): State<Arc<RegistryFront>>,
+    parts: Parts,
+    body: Body,
+) -> Response<Body> {
+    let named = parts.uri.path().strip_prefix("/token/");
+    let registry = match named.map(request::of_path) {
+        None if front.logins.takes_stored() => None,
+        Some(Some(registry)) if front.is_loopback_listener => Some(registry),
+        _ => return super::routes::unknown_path(State(front), parts).await,
+    };
+    front
+        .issue_token(registry, &parts, body, front.accounting.deadline())
+        .await
+        .unwrap_or_else(RegistryRefusal::into_response)
+}
 
+impl RegistryFront {
     async fn issue_token(
         &self,
         mut registry: Option<RegistryName>,

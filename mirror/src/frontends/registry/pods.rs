@@ -8,81 +8,73 @@
 //! - They have their own limit on requests, so that they cannot keep the node's runtime waiting for a permit.
 //! - They get a share of each registry's `max_connections`: an eighth for look-ups, and a quarter for downloads.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::request::Parts;
+use axum::extract::State;
 use axum::http::{HeaderMap, Response, StatusCode, header};
-use darner_mirror_http::{BodyOutlet, ClientAddress};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::{Extension, Router};
+use darner_mirror_http::ClientAddress;
 use darner_mirror_upstream::referrers_tag;
 use darner_proto::name::Reference;
 use darner_proto::peer::ResolveTarget;
 use darner_proto::pulls::PullProblem;
 use darner_service::settings::{PodsSettings, Settings};
+use http::Request;
 use http_body_util::BodyExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::RegistryFront;
+use super::call::RegistryCall;
 use super::refusal::{OciErrorCode, RegistryRefusal};
 use super::request::RequestedObject;
-use super::serve::RegistryCall;
 use crate::content::service::ResolveError;
-use crate::frontends::accounting::metrics::RequestKind;
+use crate::frontends::accounting::access_log::RequestedName;
+use crate::frontends::accounting::body::keep_with_body;
 use crate::frontends::respond::Reply;
 
-#[derive(Debug)]
-pub(crate) struct PodFront {
-    registry: RegistryFront,
-    settings: PodsSettings,
-}
-
-impl PodFront {
-    /// Restricts a new front end.
-    pub(crate) fn new(registry: RegistryFront, settings: &Settings) -> Self {
-        let accounting = registry
-            .accounting
-            .with_own_limit(settings.registry.max_requests);
-        Self {
-            registry: RegistryFront {
-                accounting: Arc::new(accounting),
-                is_public_only: true,
-                is_loopback_listener: false,
-                is_confidential: false,
-                takes_unnamed: false,
-                ..registry
-            },
-            settings: settings.pods.clone(),
+/// The layer that admits only the pods' networks, and drops credentials.
+async fn restrict(
+    State(settings): State<Arc<PodsSettings>>,
+    Extension(ClientAddress(client)): Extension<ClientAddress>,
+    mut request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
+    let message = match client {
+        Some(ip) if settings.networks.iter().any(|it| it.contains(&ip)) => {
+            request.headers_mut().remove(header::AUTHORIZATION);
+            return next.run(request).await;
         }
-    }
-
-    pub(crate) async fn serve(&self, mut parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
-        let client = parts.extensions.get::<ClientAddress>().and_then(|it| it.0);
-        if let Err(refusal) = self.check_network(client) {
-            let accounted = self.registry.accounting.begin(outlet, None);
-            return accounted.finish(
-                &parts,
-                RequestKind::Other,
-                &parts.uri.path(),
-                refusal.into_reply(),
-            );
-        }
-        parts.headers.remove(header::AUTHORIZATION);
-        self.registry.serve_api(parts, false, outlet).await
-    }
-
-    fn check_network(&self, client: Option<IpAddr>) -> Result<(), RegistryRefusal> {
-        let message = match client {
-            Some(ip) if self.settings.networks.iter().any(|it| it.contains(&ip)) => return Ok(()),
-            Some(ip) => format!("{ip} is not in this mirror's [pods] networks"),
-            None => "the client's address is unknown".to_owned(),
-        };
-        Err(RegistryRefusal::new(StatusCode::FORBIDDEN, OciErrorCode::Denied, message).and_close())
-    }
+        Some(ip) => format!("{ip} is not in this mirror's [pods] networks"),
+        None => "the client's address is unknown".to_owned(),
+    };
+    let mut response = RegistryRefusal::new(StatusCode::FORBIDDEN, OciErrorCode::Denied, message)
+        .and_close()
+        .into_response();
+    RequestedName::set(&mut response, &request.uri().path());
+    response
 }
 
 impl RegistryFront {
+    /// Restricts a new front end.
+    pub(crate) fn into_pod_routes(self, settings: &Settings) -> Router {
+        let accounting = self
+            .accounting
+            .with_own_limit(settings.registry.max_requests);
+        let front = Arc::new(Self {
+            accounting: Arc::new(accounting),
+            is_public_only: true,
+            is_loopback_listener: false,
+            is_confidential: false,
+            takes_unnamed: false,
+            ..self
+        });
+        let restrictions = from_fn_with_state(Arc::new(settings.pods.clone()), restrict);
+        front.with_common_layers(front.distribution_api().layer(restrictions))
+    }
+
     pub(super) async fn pod_permit(
         &self,
         call: &RegistryCall<'_>,
@@ -132,13 +124,8 @@ impl RegistryFront {
                 }
                 let permit = self.pod_permit(call, true).await?;
                 let reply = self.send(call, &content).await?;
-                // The body owns the permit.
-                let keep = move |frame| {
-                    let _ = &permit;
-                    frame
-                };
                 Ok(Reply {
-                    response: reply.response.map(|body| Body::new(body.map_frame(keep))),
+                    response: keep_with_body(reply.response, permit),
                     ..reply
                 })
             }

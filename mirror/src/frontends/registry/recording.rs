@@ -1,5 +1,6 @@
 //! Makes requests for manifests and blobs part of the records of pulls.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::request::Parts;
@@ -8,9 +9,10 @@ use darner_proto::name::RegistryName;
 use darner_proto::pulls::PullProblem;
 
 use super::RegistryFront;
-use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
-use super::serve::RegistryCall;
-use crate::content::pulls::{Bottleneck, PullRequest, PullTarget};
+use super::call::RegistryCall;
+use super::request::{self, ContentRequest, KnownRegistries, RequestedObject};
+use crate::content::downloads::waits::Bottleneck;
+use crate::content::observer::{ObservedRequest, PullTarget};
 use crate::content::service::Descriptor;
 use crate::frontends::accounting::pulls;
 
@@ -20,7 +22,7 @@ impl RegistryFront {
         &self,
         parts: &Parts,
         request: &ContentRequest,
-    ) -> Option<PullRequest> {
+    ) -> Option<Arc<dyn ObservedRequest>> {
         let target = match &request.object {
             RequestedObject::Manifest(reference) => PullTarget::Manifest(reference.clone()),
             RequestedObject::Blob(digest) => PullTarget::Blob(*digest),
@@ -28,8 +30,8 @@ impl RegistryFront {
         };
         let client = pulls::client(parts, &request.repository);
         Some(
-            self.content
-                .pulls()
+            self.accounting
+                .pulls
                 .begin(client, &request.repository, target),
         )
     }
@@ -41,7 +43,7 @@ impl RegistryFront {
             takes_unnamed: true,
             default: &self.default_upstream,
         };
-        if let Ok(RegistryRequest::Of(request)) = request::parse(&parts.uri, all)
+        if let Ok(request) = request::parse(&parts.uri, all)
             && let Some(pull) = self.begin_pull(parts, &request)
         {
             pull.fail(PullProblem::NotMirrored, "");

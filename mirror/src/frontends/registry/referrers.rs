@@ -17,8 +17,9 @@ use darner_proto::digest::Digest;
 use serde_json::Value;
 
 use super::RegistryFront;
+use super::call::RegistryCall;
 use super::refusal::RegistryRefusal;
-use super::serve::{CONTENT_DIGEST, RegistryCall};
+use super::serve::CONTENT_DIGEST;
 use crate::frontends::respond::Reply;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";

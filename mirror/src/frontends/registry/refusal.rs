@@ -6,6 +6,8 @@ use hyper::ext::ReasonPhrase;
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::frontends::respond::Reply;
+
 /// The error codes that the mirror uses. `TOOMANYREQUESTS` is not among them: containerd repeats
 /// such a request immediately, podman for half a minute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,4 +169,10 @@ struct ErrorBody {
 #[derive(Deserialize)]
 struct ErrorEntry {
     code: String,
+}
+
+impl RegistryRefusal {
+    pub(super) fn into_reply(self) -> Reply {
+        self.into_response().into()
+    }
 }

@@ -4,7 +4,7 @@
 //! may be contacted. No other code handles paths.
 //!
 //! The registry comes from the parameter `ns`, else from a first path element that is a configured registry, else from
-//! the default. No router of axum does this, because a repository's name has slashes in the middle of the path.
+//! the default.
 
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use darner_mirror_limits::requests::MAX_URI;
@@ -12,15 +12,9 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{
     DOCKER_HUB, DOCKER_HUB_LIBRARY, Reference, RegistryName, Repository, RepositoryName,
 };
+use http::request::Parts;
 
 use super::refusal::{OciErrorCode, RegistryRefusal};
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RegistryRequest {
-    /// Checks whether this is a registry.
-    Ping,
-    Of(ContentRequest),
-}
 
 /// A request for something in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,13 +83,7 @@ pub(super) fn check_method(method: &Method, headers: &HeaderMap) -> Result<(), R
     Ok(())
 }
 
-pub(super) fn parse<F>(
-    uri: &Uri,
-    registries: KnownRegistries<'_, F>,
-) -> Result<RegistryRequest, RegistryRefusal>
-where
-    F: Fn(&RegistryName, NameMatch) -> bool,
-{
+fn check_length(uri: &Uri) -> Result<(), RegistryRefusal> {
     if uri
         .path_and_query()
         .is_some_and(|text| text.as_str().len() > MAX_URI)
@@ -107,31 +95,42 @@ where
             message,
         ));
     }
-    if is_ping(uri.path()) {
-        return Ok(RegistryRequest::Ping);
-    }
-    let Some(rest) = uri.path().strip_prefix("/v2/") else {
-        let message = "paths begin with /v2/";
-        return Err(RegistryRefusal::new(
-            StatusCode::NOT_FOUND,
-            OciErrorCode::Unsupported,
-            message,
-        ));
-    };
+    Ok(())
+}
+
+/// The checks for a request that names no repository.
+pub(super) fn check_head(request: &Parts) -> Result<(), RegistryRefusal> {
+    check_method(&request.method, &request.headers)?;
+    check_length(&request.uri)
+}
+
+pub(super) fn outside_api() -> RegistryRefusal {
+    RegistryRefusal::new(
+        StatusCode::NOT_FOUND,
+        OciErrorCode::Unsupported,
+        "paths begin with /v2/",
+    )
+}
+
+pub(super) fn parse<F>(
+    uri: &Uri,
+    registries: KnownRegistries<'_, F>,
+) -> Result<ContentRequest, RegistryRefusal>
+where
+    F: Fn(&RegistryName, NameMatch) -> bool,
+{
+    check_length(uri)?;
+    let rest = uri.path().strip_prefix("/v2/").ok_or_else(outside_api)?;
     let rest = decode(rest)?;
     let (name, object) = split(&rest)?;
     let (namespace, query) = split_query(uri.query().unwrap_or_default())?;
     let repository = repository(name, namespace.as_deref(), registries)?;
-    Ok(RegistryRequest::Of(ContentRequest {
+    Ok(ContentRequest {
         repository,
         object: object.parse()?,
         namespace,
         query,
-    }))
-}
-
-pub(super) fn is_ping(path: &str) -> bool {
-    matches!(path, "/v2" | "/v2/")
+    })
 }
 
 /// Decodes `%3A`, the only escape that clients use in these paths, for the colon of a digest or

@@ -5,140 +5,58 @@
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header,
-};
-use darner_mirror_http::BodyOutlet;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
+use axum::response::IntoResponse as _;
 use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::pulls::PullProblem;
-use darner_service::traces::TraceParent;
 use tokio::time::Instant;
 
-use super::logins::SentLogin;
-use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
-use super::request::{ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
-use super::{RegistryFront, challenge, holders, request, staying};
+use super::RegistryFront;
+use super::call::{IdentifiedRequest, RegistryCall};
+use super::refusal::RegistryRefusal;
+use super::request::{self, ContentRequest, KnownRegistries, RequestedObject};
 use crate::content::downloads::ClientKind;
-use crate::content::pulls::PullRequest;
-use crate::content::service::{
-    Caller, CallerKind, Descriptor, Freshness, ManifestBytes, OpenError, ResolveError,
-};
-use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
-use crate::frontends::accounting::{BUSY, pulls};
-use crate::frontends::respond;
-use crate::frontends::respond::{ContentCall, Reply, conditions, insert};
+use crate::content::served_from::ManifestBytes;
+use crate::content::service::{Caller, CallerKind, Descriptor, Freshness, OpenError, ResolveError};
+use crate::frontends::accounting::metrics::RequestFailure;
+use crate::frontends::accounting::pulls;
+use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
-const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
 const REMOVED: &str = r#"299 - "the registry has removed this; it is the last known version""#;
 
-#[derive(Debug)]
-pub(super) struct RegistryCall<'a> {
-    pub(super) request: &'a ContentRequest,
-    pub(super) method: &'a Method,
-    pub(super) path: &'a str,
-    pub(super) headers: &'a HeaderMap,
-    pub(super) sent: &'a SentLogin,
-    /// Whether the mirror names itself as this client's token service.
-    pub(super) issues_tokens: bool,
-    /// The time by which the client gets a response.
-    pub(super) deadline: Instant,
-    pub(super) outlet: &'a BodyOutlet,
-    pub(super) pull: Option<&'a PullRequest>,
+pub(super) async fn serve(request: Request<Body>) -> Response<Body> {
+    let (parts, _) = request.into_parts();
+    let identified = IdentifiedRequest::of(&parts);
+    let front = &identified.front;
+    let call = identified.call(&parts);
+    let reply = if front.stays(&call) {
+        Box::pin(front.serve_staying(&call)).await
+    } else {
+        Box::pin(front.serve_content(&call)).await
+    };
+    front
+        .complete(
+            &parts,
+            &call,
+            reply.unwrap_or_else(RegistryRefusal::into_reply),
+        )
+        .await
 }
 
 impl RegistryFront {
-    /// Answers a request at the mirror's own address.
-    pub(crate) async fn serve(
+    /// Adds the mirror's challenge to a 401, and applies the client's conditions.
+    pub(super) async fn complete(
         &self,
-        request: Request<Body>,
-        outlet: &BodyOutlet,
+        parts: &Parts,
+        call: &RegistryCall<'_>,
+        mut reply: Reply,
     ) -> Response<Body> {
-        let ((parts, body), deadline) = (request.into_parts(), self.accounting.deadline());
-        let other = match holders::digest_in_path(parts.uri.path()) {
-            Some(digest) => Some(self.holders(&parts.method, digest, deadline).await),
-            None => self.serve_login(&parts, body, deadline).await,
-        };
-        let Some(mut response) = other else {
-            let issues_tokens = self.issues_tokens_to(&parts);
-            return self.serve_api(parts, issues_tokens, outlet).await;
-        };
-        add_common_headers(response.headers_mut(), None);
-        (self.accounting.metrics).answered(RequestKind::Other, response.status(), None);
-        response
-    }
-
-    /// Answers a request to the proxy. Its client reaches the registry's token service through that proxy too.
-    pub(crate) async fn serve_proxied(&self, parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
-        self.serve_api(parts, false, outlet).await
-    }
-
-    /// Answers a request of the distribution API.
-    pub(super) async fn serve_api(
-        &self,
-        mut parts: Parts,
-        issues_tokens: bool,
-        outlet: &BodyOutlet,
-    ) -> Response<Body> {
-        let parsed = request::check_method(&parts.method, &parts.headers)
-            .and_then(|()| request::parse(&parts.uri, self.registries()));
-        let request = match parsed {
-            Ok(RegistryRequest::Of(request)) => request,
-            other => {
-                self.runtime_requests.record(&parts, None);
-                let (kind, mut reply) = self.without_content(&parts, other.err());
-                add_common_headers(reply.response.headers_mut(), None);
-                let accounted = self.accounting.begin(outlet, None);
-                return accounted.finish(&parts, kind, &parts.uri.path(), reply);
-            }
-        };
-        let ContentRequest {
-            repository, object, ..
-        } = &request;
-        self.runtime_requests
-            .record(&parts, Some(&repository.registry));
-        let span = TraceParent::current();
-        span.text("darner.repository", repository);
-        span.text("darner.object", object);
-        if self.takes_unnamed {
-            self.upstreams.admit_local(&repository.registry);
-        }
-        let sent = self.logins.take(&mut parts.headers, &repository.registry);
-        let pull = self.begin_pull(&parts, &request);
-        let mut accounted = self.accounting.begin(outlet, pull.as_ref());
-        let call = RegistryCall {
-            request: &request,
-            method: &parts.method,
-            path: parts.uri.path(),
-            headers: &parts.headers,
-            sent: &sent,
-            issues_tokens,
-            deadline: accounted.deadline(),
-            outlet,
-            pull: pull.as_ref(),
-        };
-        let reply = if let SentLogin::Invalid = sent {
-            Ok(challenge::for_new_token(&parts, issues_tokens).into())
-        } else if accounted.admit().await {
-            if self.stays(&call) {
-                Box::pin(self.serve_staying(&call)).await
-            } else {
-                self.serve_content(&call).await
-            }
-        } else {
-            call.record_problem(PullProblem::Busy, BUSY);
-            if self.stays(&call) {
-                Ok(staying::busy())
-            } else {
-                Err(call.unavailable(BUSY))
-            }
-        };
-        let mut reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
         if reply.response.status() == StatusCode::UNAUTHORIZED {
-            Box::pin(self.set_challenge(&parts, &call, &mut reply.response)).await;
+            Box::pin(self.set_challenge(parts, call, &mut reply.response)).await;
         }
         if let Some(problem) = pulls::problem_of(reply.response.status(), &parts.headers) {
             call.record_problem(problem, "");
@@ -147,31 +65,7 @@ impl RegistryFront {
         if conditions::is_known(&parts.headers, reply.response.headers()) {
             reply.response = conditions::not_modified(reply.response);
         }
-        add_common_headers(reply.response.headers_mut(), request.namespace.as_deref());
-        let requested = format_args!("{repository}/{object}");
-        let response = accounted.finish(&parts, request.kind(), &requested, reply);
-        pulls::recorded(response, pull)
-    }
-
-    /// The reply to a request that the parser has refused, or else to a ping.
-    fn without_content(
-        &self,
-        parts: &Parts,
-        refusal: Option<RegistryRefusal>,
-    ) -> (RequestKind, Reply) {
-        let Some(refusal) = refusal else {
-            return (
-                RequestKind::Ping,
-                json_response(StatusCode::OK, "{}".into()).into(),
-            );
-        };
-        if refusal.code == OciErrorCode::NameUnknown {
-            self.record_not_mirrored(parts);
-            self.failed(RequestFailure::NotMirrored);
-        } else {
-            self.failed(RequestFailure::Malformed);
-        }
-        (RequestKind::Other, refusal.into_reply())
+        reply.into_response()
     }
 
     pub(super) fn registries(
@@ -422,116 +316,6 @@ impl RegistryFront {
 
     pub(super) fn failed(&self, failure: RequestFailure) {
         self.accounting.metrics.failed(failure);
-    }
-}
-
-impl ContentRequest {
-    fn kind(&self) -> RequestKind {
-        match &self.object {
-            RequestedObject::Manifest(_) => RequestKind::Manifest,
-            RequestedObject::Blob(_) => RequestKind::Blob,
-            RequestedObject::Tags => RequestKind::Tags,
-            RequestedObject::Referrers(_) => RequestKind::Referrers,
-        }
-    }
-}
-
-impl RegistryCall<'_> {
-    pub(super) fn is_head(&self) -> bool {
-        self.method == Method::HEAD
-    }
-
-    pub(super) fn agent(&self) -> &str {
-        self.headers
-            .get(header::USER_AGENT)
-            .and_then(|agent| agent.to_str().ok())
-            .unwrap_or_default()
-    }
-
-    /// The refusal on which all clients fall back to the registry.
-    pub(super) fn unavailable(&self, message: &str) -> RegistryRefusal {
-        self.record_problem(PullProblem::Unavailable, message);
-        let refusal = match &self.request.object {
-            RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
-            RequestedObject::Manifest(_) => {
-                RegistryRefusal::unavailable(OciErrorCode::ManifestUnknown, message)
-            }
-            RequestedObject::Tags | RequestedObject::Referrers(_) => {
-                RegistryRefusal::unavailable(OciErrorCode::NameUnknown, message)
-            }
-        };
-        RegistryRefusal {
-            is_outage: true,
-            ..refusal
-        }
-    }
-
-    fn unavailable_by(&self, message: &str, problem: Option<String>) -> RegistryRefusal {
-        let Some(text) = problem else {
-            return self.unavailable(message);
-        };
-        self.record_problem(PullProblem::Unavailable, &text);
-        self.unavailable(&format!("{message}. {text}"))
-    }
-
-    /// The refusal in an outage. Its text does not show whether the node has private content of that name.
-    pub(super) fn not_held(&self, cause: FailureCause, problem: Option<String>) -> RegistryRefusal {
-        let cause = match cause {
-            FailureCause::Pending => FailureCause::TimedOut,
-            cause => cause,
-        };
-        self.unavailable_by(
-            &format!("{cause}, and the content is not held here"),
-            problem,
-        )
-    }
-
-    /// The same status as for content that cannot be served, so that clients fall back to another
-    /// source.
-    fn blocked(&self) -> RegistryRefusal {
-        let message = "the rules of this cluster block this content";
-        match &self.request.object {
-            RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
-            RequestedObject::Manifest(_)
-            | RequestedObject::Tags
-            | RequestedObject::Referrers(_) => {
-                RegistryRefusal::new(StatusCode::FORBIDDEN, OciErrorCode::Denied, message)
-            }
-        }
-    }
-
-    pub(super) fn not_found(&self) -> RegistryRefusal {
-        let ContentRequest { repository, .. } = self.request;
-        match &self.request.object {
-            RequestedObject::Manifest(reference) => {
-                RegistryRefusal::no_manifest(format!("{repository} has no manifest {reference}"))
-            }
-            RequestedObject::Blob(digest) => {
-                RegistryRefusal::no_blob(format!("{repository} has no blob {digest}"))
-            }
-            RequestedObject::Tags | RequestedObject::Referrers(_) => RegistryRefusal::new(
-                StatusCode::NOT_FOUND,
-                OciErrorCode::NameUnknown,
-                format!("there is no {repository}"),
-            ),
-        }
-    }
-}
-
-impl RegistryRefusal {
-    pub(super) fn into_reply(self) -> Reply {
-        self.into_response().into()
-    }
-}
-
-/// Adds the headers that all responses have.
-fn add_common_headers(headers: &mut HeaderMap, namespace: Option<&str>) {
-    headers.insert(
-        "docker-distribution-api-version",
-        HeaderValue::from_static("registry/2.0"),
-    );
-    if let Some(namespace) = namespace {
-        insert(headers, NAMESPACE, namespace.to_owned());
     }
 }
 

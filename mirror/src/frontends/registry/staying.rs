@@ -10,11 +10,11 @@ use darner_proto::timeouts;
 use http::header;
 use tokio::time::{Instant, timeout_at};
 
+use super::call::RegistryCall;
 use crate::content::access::is_basic;
 use crate::frontends::accounting::BUSY;
 use crate::frontends::registry::RegistryFront;
 use crate::frontends::registry::refusal::{OciErrorCode, RegistryRefusal};
-use crate::frontends::registry::serve::RegistryCall;
 use crate::frontends::respond::Reply;
 
 /// How their `User-Agent` begins.

@@ -17,8 +17,8 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::RegistryFront;
+use super::call::RegistryCall;
 use super::refusal::RegistryRefusal;
-use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
 
 /// The parser's error for a list above [`MAX_TAGS`].

@@ -9,11 +9,11 @@ use darner_service::config::{self, Flag, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
+use darner_service::settings::UpstreamSettings;
 use darner_service::shutdown::ProcessShutdown;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::content::names::tests::settings_for;
 use crate::server::MirrorServer;
 
 mod conditional;
@@ -161,9 +161,16 @@ fn settings(directory: &std::path::Path, fake: &MockRegistry) -> Settings {
         ..Sources::default()
     };
     let mut settings = config::load(ProcessCommand::Mirror, &sources).unwrap();
-    settings.upstreams = vec![settings_for(fake, Duration::from_secs(60))];
+    settings.upstreams = vec![upstream_at(fake)];
     settings.registry.default_upstream = "reg.test".parse().unwrap();
     settings
+}
+
+fn upstream_at(fake: &MockRegistry) -> UpstreamSettings {
+    UpstreamSettings {
+        tag_ttl: Duration::from_secs(60),
+        ..UpstreamSettings::new("reg.test".parse().unwrap(), fake.server.url(), 16)
+    }
 }
 
 fn text(response: &reqwest::Response, name: &str) -> String {

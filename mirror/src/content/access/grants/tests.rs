@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::content::lifetimes::GRANT_LIFETIME;
 
 #[derive(Debug, Clone, Copy)]
 enum Response {

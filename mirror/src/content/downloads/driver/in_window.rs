@@ -15,7 +15,8 @@ use tokio::sync::mpsc;
 use super::super::PieceWindow;
 use super::super::buffers::WindowReservation;
 use super::super::members::SwarmMembership;
-use super::{DownloadContext, DownloadDriver, DownloadInbox, TICK, drive};
+use super::{DownloadDriver, DownloadInbox, TICK, drive};
+use crate::content::downloads::context::DownloadContext;
 
 /// Keeps a window's memory in step with the state machine.
 pub(in super::super) struct WindowDriver {

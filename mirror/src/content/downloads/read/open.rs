@@ -14,11 +14,12 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use http::{HeaderValue, header};
 use tokio::time::Instant;
 
-use super::{DownloadContext, ReadError};
+use super::ReadError;
 use crate::content::access::credentials::CredentialCache;
-use crate::content::access::grants::GRANT_LIFETIME;
 use crate::content::access::is_basic;
 use crate::content::access::renewal::RenewalFailure;
+use crate::content::downloads::context::DownloadContext;
+use crate::content::lifetimes::GRANT_LIFETIME;
 
 /// Whether the download can send more than one request to `origin`. Passwords do not expire as tokens do.
 pub(in super::super) async fn later_requests(

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::super::buffers::{Buffer, MAX_OF_RANGES};
 use super::super::place::PiecePlace;
-use super::{DownloadContext, ReadError};
+use super::ReadError;
+use crate::content::downloads::context::DownloadContext;
 
 const PART_LENGTH: usize = 256 << 10;
 

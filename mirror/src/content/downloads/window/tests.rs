@@ -7,6 +7,7 @@ use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
 
 use super::*;
+use crate::content::served_from::ServedFrom;
 
 fn digest() -> Digest {
     Digest::sha256(b"layer")

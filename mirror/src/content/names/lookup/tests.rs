@@ -1,5 +1,8 @@
 //! Look-ups over random schedules of owners, registry and records.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
 use darner_mirror_upstream::UpstreamRefusal;
 use darner_mock::host;
 use darner_proto::digest::Digest;
@@ -7,13 +10,10 @@ use darner_proto::id::Role;
 use http::StatusCode;
 use proptest::prelude::*;
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
-
 use super::*;
-use crate::content::downloads::ServedFrom;
 use crate::content::names::LookupRefusal;
 use crate::content::names::tests::with_paused_time;
+use crate::content::served_from::ServedFrom;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// An owner that reports a slow registry does so at most this often.

@@ -9,7 +9,8 @@ use std::ops::Range;
 use darner_proto::digest::Digest;
 use darner_proto::pulls::{PulledLayer, SourceBytes, WaitTimes, bounded_text};
 
-use super::{PullTarget, RequestSummary};
+use super::RequestSummary;
+use crate::content::observer::PullTarget;
 
 /// Separate ranges that are remembered; containerd leaves one gap for each connection.
 const MAX_RANGES: usize = 128;

@@ -14,8 +14,10 @@ use darner_proto::pulls::{
 };
 
 use super::layer::{LayerRead, TrackedLayer};
-use super::{EndedPull, ManifestListing, PullTarget, RequestStart, RequestSummary};
-use crate::content::pulls::{Bottleneck, NamedWaits};
+use super::{EndedPull, ManifestListing, RequestStart, RequestSummary};
+use crate::content::downloads::waits::Bottleneck;
+use crate::content::observer::PullTarget;
+use crate::content::pulls::NamedWaits;
 
 const SECOND: u64 = 1_000_000;
 /// A pull without a request for this long has ended.

@@ -1,7 +1,8 @@
 use darner_proto::pulls::{ByteSource, MAX_LAYERS, PullOutcome};
 
 use super::*;
-use crate::content::pulls::Bottleneck;
+use crate::content::downloads::waits::Bottleneck;
+use crate::content::observer::PullTarget;
 
 const SECOND: u64 = 1_000_000;
 const SIZE: u64 = 100;

@@ -6,9 +6,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::content::access::checker::{AccessRequest, KnownContent};
-use crate::content::downloads::ServedFrom;
 use crate::content::names::LookupRefusal;
-use crate::content::names::tests::with_paused_time;
+use crate::content::served_from::ServedFrom;
 
 /// What the registry answers to one request; digests are numbered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,7 +131,12 @@ impl World {
             world: *self,
             needs: Default::default(),
         };
-        let resolved = with_paused_time(async {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap();
+        let resolved = runtime.block_on(async {
             let began_at = Instant::now();
             let resolved = Resolution::new(facts, &sources).run().await;
             assert!(matches!(resolved, Resolved::Failed(_)) || began_at.elapsed() < DEADLINE);

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::is_first_page;
 use crate::frontends::registry::RegistryFront;
+use crate::frontends::registry::call::RegistryCall;
 use crate::frontends::registry::refusal::RegistryRefusal;
-use crate::frontends::registry::serve::RegistryCall;
 use crate::frontends::respond::Reply;
 
 const MAX_SEEN: u64 = 10_000;

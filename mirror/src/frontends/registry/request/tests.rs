@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 const HEX: &str = "0000000000000000000000000000000000000000000000000000000000000001";
 
-fn parse_path(path: &str) -> Result<RegistryRequest, RegistryRefusal> {
+fn parse_path(path: &str) -> Result<ContentRequest, RegistryRefusal> {
     let default: RegistryName = "docker.io".parse().unwrap();
     let known = ["docker.io", "reg.test", "127.0.0.1:5000"];
     let registries = KnownRegistries {
@@ -18,7 +18,7 @@ fn parse_path(path: &str) -> Result<RegistryRequest, RegistryRefusal> {
 
 fn request(path: &str) -> ContentRequest {
     match parse_path(path) {
-        Ok(RegistryRequest::Of(request)) => request,
+        Ok(request) => request,
         other => panic!("{path}: {other:?}"),
     }
 }
@@ -30,12 +30,6 @@ fn source_of(path: &str) -> String {
 fn refused(path: &str) -> (u16, OciErrorCode) {
     let refusal = parse_path(path).expect_err(path);
     (refusal.status.as_u16(), refusal.code)
-}
-
-#[test]
-fn pings() {
-    assert_eq!(parse_path("/v2/"), Ok(RegistryRequest::Ping));
-    assert_eq!(parse_path("/v2"), Ok(RegistryRequest::Ping));
 }
 
 #[test]
@@ -281,7 +275,7 @@ proptest! {
     #[test]
     fn any_path_is_understood_or_refused(path in "/v2/[a-zA-Z0-9._:/%?=&-]{0,80}") {
         if let Ok(uri) = path.parse::<Uri>()
-            && let Ok(RegistryRequest::Of(request)) = {
+            && let Ok(request) = {
                 let default: RegistryName = "docker.io".parse().unwrap();
                 let registries = KnownRegistries { takes_unnamed: false, known: |name: &RegistryName, _| name.as_str() == "docker.io", default: &default };
                 parse(&uri, registries)
@@ -316,7 +310,7 @@ fn mutated_requests_are_refused_or_have_valid_names() {
                 known: |name: &RegistryName, _| name.as_str() != "a",
                 default: &default,
             };
-            if let Ok(RegistryRequest::Of(request)) = parse(&uri, registries) {
+            if let Ok(request) = parse(&uri, registries) {
                 let repository = request.repository.name.to_string();
                 assert_eq!(repository.parse(), Ok(request.repository.name.clone()));
                 assert_ne!(request.repository.registry.as_str(), "a", "{text}");

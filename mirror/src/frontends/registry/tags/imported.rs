@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use url::form_urlencoded;
 
 use super::{TagList, TagPage, Tags};
+use crate::frontends::registry::call::RegistryCall;
 use crate::frontends::registry::logins::SentLogin;
 use crate::frontends::registry::refusal::RegistryRefusal;
 use crate::frontends::registry::request::ContentRequest;
-use crate::frontends::registry::serve::RegistryCall;
 use crate::frontends::registry::{RegistryFront, link};
 use crate::frontends::respond::Reply;
 

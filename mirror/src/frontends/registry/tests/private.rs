@@ -366,7 +366,7 @@ pub(super) async fn with_hostile_registry() -> (RegistryFront, MockImage, MockRe
     fake.allow("alice/app", &[ALICE.1]);
     others.allow("x", &[MALLORY.1]);
     let front = RegistryFront::with(&fake, |settings| {
-        let mut other = settings_for(&others, Duration::from_secs(60));
+        let mut other = upstream_at(&others);
         other.name = "c.test".parse().unwrap();
         settings.upstreams.push(other);
     })

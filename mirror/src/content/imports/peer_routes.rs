@@ -1,27 +1,74 @@
 //! Requests of other nodes about imported images.
 
 use std::io;
+use std::sync::Arc;
 
-use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, RawQuery, State};
-use darner_mirror_limits::bandwidth::SharedPriority;
-use darner_mirror_store::OfferedBlob;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
+use darner_mirror_store::{ContentStore, OfferedBlob};
 use darner_proto::digest::Digest;
 use darner_proto::imports::holders::{self, CopyAnswer, HolderReport};
 use darner_proto::imports::{ImportExchange, MAX_EXCHANGE};
 use darner_proto::invalid::Invalid;
-use darner_proto::peer::Priority;
+use darner_proto::peer::{PATH_PREFIX, Priority};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
-use super::availability::{parse_size, value};
-use super::{PeerServerState, PieceRefusal, REQUEST_TIMEOUT};
+use super::replicator::ImportReplicator;
+use crate::content::blocked::Blocklist;
 use crate::content::names::MAX_MANIFEST;
+use crate::frontends::peers::availability::{parse_size, value};
+use crate::frontends::peers::hold_requests::HoldObserver;
+use crate::frontends::peers::{PieceRefusal, REQUEST_TIMEOUT};
+
+#[derive(Debug)]
+pub(crate) struct ImportPeerFront {
+    pub(crate) imports: Arc<ImportReplicator>,
+    /// The public store.
+    pub(crate) store: ContentStore,
+    pub(crate) blocked: Blocklist,
+    pub(crate) bandwidth: Bandwidth,
+}
+
+impl ImportPeerFront {
+    pub(crate) fn routes(self) -> Router {
+        Router::new()
+            .route(&format!("{PATH_PREFIX}/imports"), post(exchange))
+            .route(
+                &format!("{PATH_PREFIX}/imports/unconfirmed"),
+                post(take_offer),
+            )
+            .route(&format!("{PATH_PREFIX}/imports/report"), post(report))
+            .route(
+                &format!("{PATH_PREFIX}/imports/{{digest}}"),
+                get(manifest).post(claim).put(receive),
+            )
+            .with_state(Arc::new(self))
+    }
+}
+
+/// A node of version 0.2.0 asks for copies of imported content in this way.
+impl HoldObserver for ImportReplicator {
+    fn held(&self, digest: Digest, size: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.holder()
+                .claim(OfferedBlob {
+                    digest,
+                    size,
+                    upload: None,
+                })
+                .await;
+        })
+    }
+}
 
 /// `POST /imports`: one step of the exchange of lists.
-pub(super) async fn exchange(
-    State(serving): State<PeerServerState>,
+async fn exchange(
+    State(serving): State<Arc<ImportPeerFront>>,
     body: Body,
 ) -> Result<Vec<u8>, PieceRefusal> {
     let theirs = ImportExchange::parse(&read(body).await?)?;
@@ -30,8 +77,8 @@ pub(super) async fn exchange(
 }
 
 /// `POST /imports/unconfirmed`: entries that this node may not get from its manager.
-pub(super) async fn take_offer(
-    State(serving): State<PeerServerState>,
+async fn take_offer(
+    State(serving): State<Arc<ImportPeerFront>>,
     body: Body,
 ) -> Result<Vec<u8>, PieceRefusal> {
     let theirs = ImportExchange::parse(&read(body).await?)?;
@@ -40,8 +87,8 @@ pub(super) async fn take_offer(
 }
 
 /// `POST /imports/report`: this node's copies and room.
-pub(super) async fn report(
-    State(serving): State<PeerServerState>,
+async fn report(
+    State(serving): State<Arc<ImportPeerFront>>,
     body: Body,
 ) -> Result<Json<HolderReport>, PieceRefusal> {
     let query = holders::parse(&read(body).await?)?;
@@ -49,8 +96,8 @@ pub(super) async fn report(
 }
 
 /// `POST /imports/<digest>?size=…[&upload=…]`: asks this node to keep a blob.
-pub(super) async fn claim(
-    State(serving): State<PeerServerState>,
+async fn claim(
+    State(serving): State<Arc<ImportPeerFront>>,
     Path(digest): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<CopyAnswer>, PieceRefusal> {
@@ -59,8 +106,8 @@ pub(super) async fn claim(
 }
 
 /// `PUT` at the same path: the bytes of that blob.
-pub(super) async fn receive(
-    State(serving): State<PeerServerState>,
+async fn receive(
+    State(serving): State<Arc<ImportPeerFront>>,
     Path(digest): Path<String>,
     RawQuery(query): RawQuery,
     body: Body,
@@ -104,12 +151,15 @@ async fn read(body: Body) -> Result<Bytes, Invalid> {
 }
 
 /// `GET /imports/<digest>`: a manifest. Members may read all of the public store, so this node need not know of the import yet.
-pub(super) async fn manifest(
-    State(serving): State<PeerServerState>,
+async fn manifest(
+    State(serving): State<Arc<ImportPeerFront>>,
     Path(digest): Path<String>,
 ) -> Result<Bytes, PieceRefusal> {
     let digest: Digest = digest.parse()?;
-    serving.check_not_blocked(&digest)?;
+    serving
+        .blocked
+        .check_digest(&digest)
+        .map_err(|_| PieceRefusal::NotHeld)?;
     let held = serving.store.get(&digest);
     let held = held.filter(|it| it.size() <= MAX_MANIFEST);
     let bytes = held.ok_or(PieceRefusal::NotHeld)?.read_verified().await;

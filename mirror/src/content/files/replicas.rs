@@ -1,33 +1,15 @@
 //! Replicates a file to other nodes before the client that put it here gets its response.
 
-use std::time::Duration;
-
-use darner_mirror_swarm::Peers;
-use darner_mirror_swarm::peers::PeerError;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::rendezvous;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep};
 
 use super::{FileServiceInner, PutOptions};
 
-/// The interval at which a node is asked how much it holds.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A node that received nothing for this long is replaced by another.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Nodes that need more copies get them by downloading the file.
 pub(crate) const MAX_REPLICAS: usize = 64;
-
-/// Why a node does not hold the file.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::content) enum ReplicaError {
-    #[error("it received nothing")]
-    Stalled,
-    #[error(transparent)]
-    Refused(#[from] PeerError),
-}
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -54,7 +36,10 @@ pub(super) async fn replicate(
     let others: Vec<_> = owners.iter().filter(|host| host.id != *me).collect();
     let (candidates, wanted) = (others.len(), options.replicas);
     let hold = |host| async move {
-        let held = replicate_to(&files.peers, host, &digest, size, options.ttl).await;
+        let held = files
+            .peers
+            .replicate_to(host, &digest, size, options.ttl)
+            .await;
         held.map_err(|lost| {
             tracing::warn!(%digest, host = %host.id, %lost, "cannot replicate a file to another node");
             format!("; {}: {lost}", host.id)
@@ -99,27 +84,4 @@ async fn first_holders<'a, E, F: Future<Output = Result<(), E>>>(
         }
     }
     (held, last_error)
-}
-
-pub(in crate::content) async fn replicate_to(
-    peers: &Peers,
-    host: &Host,
-    digest: &Digest,
-    size: u64,
-    ttl: Option<Duration>,
-) -> Result<(), ReplicaError> {
-    let (mut held_so_far, mut progressed_at) = (0, Instant::now());
-    loop {
-        match peers.hold(host, digest, size, ttl).await {
-            Ok(held) if held >= size => return Ok(()),
-            Ok(held) if held > held_so_far => (held_so_far, progressed_at) = (held, Instant::now()),
-            // It may be busy, or have restarted the download.
-            Ok(_) | Err(PeerError::Busy { .. } | PeerError::Silent | PeerError::NotHeld) => {}
-            Err(error) => return Err(error.into()),
-        }
-        if progressed_at.elapsed() > STALL_TIMEOUT {
-            return Err(ReplicaError::Stalled);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
 }

@@ -90,14 +90,7 @@ impl RelayService {
         digest: &Digest,
     ) -> Result<Descriptor, SiteRefusal> {
         let repository = &call.request.repository;
-        if !self
-            .content
-            .0
-            .public
-            .parts()
-            .upstreams
-            .is_named(&repository.registry)
-        {
+        if !self.upstreams.is_named(&repository.registry) {
             return Err(SiteRefusal::Unnamed);
         }
         let caller = if call.request.proofs.is_empty() {
@@ -159,22 +152,19 @@ impl RelayService {
     }
 
     async fn stored_layer(&self, call: &SiteCall<'_>, digest: &Digest) -> Option<StoredContent> {
-        let (repository, public) = (
-            &call.request.repository,
-            &self.content.0.public.parts().store,
-        );
+        let (repository, public) = (&call.request.repository, &self.public);
         let copy = public.get(digest);
         // Imports are in the public store too, but need not be public. Their own repository admits them.
         if copy.is_some() && !public.is_imported(digest) {
             return copy;
         }
-        let access = self.content.0.private.as_ref()?.checker.access();
-        let _permit = access.links().open(repository, digest)?;
-        let stored = access
+        let private = self.private.as_ref()?;
+        let _permit = private.links().open(repository, digest)?;
+        let stored = private
             .store()
             .get(digest)
             .filter(|it| may_patch(it.size()))?;
-        let key = key_of_stored(access.store(), repository, &stored).await?;
+        let key = key_of_stored(private.store(), repository, &stored).await?;
         call.proves(&key).then_some(stored)
     }
 }

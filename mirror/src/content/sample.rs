@@ -11,19 +11,19 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 /// Smaller blobs are not shared. Reading one whole costs about as much as sampling it, and configurations hold secrets.
-pub(in crate::content) const MIN_SHARED_SIZE: u64 = (32 << 10) + 1;
+pub(crate) const MIN_SHARED_SIZE: u64 = (32 << 10) + 1;
 const WINDOW: u64 = 2 << 10;
 /// GNU tar fills its last record of 10 KiB with zeros, after 1 KiB of zeros that ends the archive.
 const TAR_PADDING: u64 = 11 << 10;
 /// A sample has this many different runs of eight bytes: more than a tar header, or a repeated pattern of padding.
 const MIN_DIFFERENT_RUNS: usize = 192;
 /// Of a registry that ignores ranges, this much of the start is searched instead.
-pub(in crate::content) const SEARCHED_START: u64 = 32 << 10;
+pub(crate) const SEARCHED_START: u64 = 32 << 10;
 /// The media type in the link of a blob that such a registry has sent. A holder then offers the key from the start too.
-pub(in crate::content) const WITHOUT_RANGES: &str = "application/octet-stream; ranges=none";
+pub(crate) const WITHOUT_RANGES: &str = "application/octet-stream; ranges=none";
 
 /// The windows to try, in order, for a blob of at least [`MIN_SHARED_SIZE`] bytes.
-pub(in crate::content) fn windows(size: u64) -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn windows(size: u64) -> impl Iterator<Item = Range<u64>> {
     let last = size - WINDOW;
     let quarter = size / 4;
     let starts = [
@@ -37,12 +37,12 @@ pub(in crate::content) fn windows(size: u64) -> impl Iterator<Item = Range<u64>>
     starts.into_iter().map(|start| start..start + WINDOW)
 }
 
-pub(super) fn is_usable(window: &[u8]) -> bool {
+pub(crate) fn is_usable(window: &[u8]) -> bool {
     window.windows(8).collect::<HashSet<_>>().len() >= MIN_DIFFERENT_RUNS
 }
 
 /// The last usable window in the start of a blob, with its offset.
-pub(super) fn in_start(start: &[u8]) -> Option<(u64, &[u8])> {
+pub(crate) fn in_start(start: &[u8]) -> Option<(u64, &[u8])> {
     let mut windows = start.chunks_exact(WINDOW as usize).enumerate();
     let (number, window) = windows.rfind(|(_, window)| is_usable(window))?;
     Some((number as u64 * WINDOW, window))

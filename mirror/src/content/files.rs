@@ -1,8 +1,8 @@
 //! The service for files. It finds files by digest in the cluster, and takes them from clients. [`version`] describes files
-//! by URL. The [content service](super::ContentService) reads the bytes of what is described here.
+//! by URL. The [content service](crate::content::service::ContentService) reads the bytes of what is described here.
 
 mod blocks;
-pub(in crate::content) mod replicas;
+mod replicas;
 mod version;
 mod writer;
 
@@ -19,11 +19,13 @@ use darner_proto::piece_map::PieceSigner;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{ContentBlocked, Descriptor, PrivateContent};
+use super::blocked::ContentBlocked;
+use super::service::{Descriptor, PrivateContent};
 use crate::content::access::checker::AccessChecker;
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::Downloads;
 use crate::content::downloads::buffers::Buffers;
+use crate::frontends::accounting::body::PUT_STALL_TIMEOUT;
 pub(crate) use replicas::MAX_REPLICAS;
 use replicas::TooFewReplicas;
 pub(crate) use version::FileVersion;
@@ -31,8 +33,6 @@ use writer::FileWriter;
 
 /// Holders that are asked for the size of a file. The next is asked only if one does not answer.
 const MAX_HOLDERS_QUERIED: usize = 3;
-/// Without any data for this long, the upload is aborted.
-pub(crate) const PUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Clones share the state.
 #[derive(Debug, Clone)]

@@ -5,7 +5,8 @@ mod admission;
 use std::ops::Range;
 use std::sync::Arc;
 
-use darner_mirror_store::StoredContent;
+use darner_mirror_store::{ContentStore, StoredContent};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_service::identity::TlsSessionId;
@@ -13,11 +14,12 @@ use futures_util::future::{join_all, pending};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::{ContentBody, ContentService, Descriptor};
-use crate::content::downloads::{ClientKind, OpenedContent};
+use super::downloads::DownloadDependencies;
+use super::service::{ContentBody, ContentService, Descriptor, PrivateContent};
+use crate::content::downloads::ClientKind;
 use crate::content::patches::{PatchFile, PatchKey, Patches, may_patch};
 use crate::content::sites::SiteLedger;
-use crate::relay::{ANSWER_WITHIN, PatchOffer, RelayRequest, RelayRequestKind};
+use crate::relay::request::{ANSWER_WITHIN, PatchOffer, RelayRequest, RelayRequestKind};
 use admission::{AdmittedLayer, MissingBases, SiteRefusal};
 
 const GZIP: &[u8] = b"\x1f\x8b";
@@ -25,6 +27,9 @@ const GZIP: &[u8] = b"\x1f\x8b";
 #[derive(Debug)]
 pub(crate) struct RelayService {
     content: ContentService,
+    upstreams: Upstreams,
+    public: ContentStore,
+    private: Option<PrivateContent>,
     patches: Patches,
     missing: MissingBases,
     pub(crate) sites: SiteLedger,
@@ -47,9 +52,18 @@ struct SiteCall<'a> {
 }
 
 impl RelayService {
-    pub(crate) fn new(content: ContentService, patches: Patches, sites: SiteLedger) -> Self {
+    pub(crate) fn new(
+        content: ContentService,
+        public: &DownloadDependencies,
+        private: Option<PrivateContent>,
+        patches: Patches,
+        sites: SiteLedger,
+    ) -> Self {
         Self {
             content,
+            upstreams: public.upstreams.clone(),
+            public: public.store.clone(),
+            private,
             patches,
             missing: MissingBases::default(),
             sites,
@@ -228,7 +242,7 @@ impl RelayService {
     /// Takes bytes on the link, and the bytes of the blob that they stand for.
     fn counter(&self, call: &SiteCall<'_>, blob: &Descriptor) -> impl Fn(u64, u64) + Send + use<> {
         let (sites, site) = (self.sites.clone(), call.site.clone());
-        let (repository, is_private) = (call.request.repository.clone(), blob.is_private);
+        let (repository, is_private) = (call.request.repository.clone(), blob.is_private());
         move |on_link, of_layer| sites.sent(&site, (&repository, is_private), on_link, of_layer)
     }
 }
@@ -236,7 +250,7 @@ impl RelayService {
 fn key_of(call: &SiteCall<'_>, target: &Descriptor, base: &[AdmittedLayer]) -> PatchKey {
     PatchKey {
         registry: call.request.repository.registry.clone(),
-        is_private: target.is_private,
+        is_private: target.is_private(),
         target: target.digest,
         base: base.iter().map(AdmittedLayer::digest).collect(),
     }
@@ -282,10 +296,5 @@ async fn fetch_gzip(service: &ContentService, blob: &Descriptor) -> Option<Store
         .ok()?;
     GZIP.starts_with(&start).then_some(())?;
     while !service.is_stored(blob) && spans.try_next().await.ok()?.is_some() {}
-    service.fetch(blob, None).await.ok()?;
-    service.may_send_stored(blob).await.then_some(())?;
-    match service.find_or_download(blob, None).await.ok()? {
-        OpenedContent::Stored(content) => Some(content),
-        OpenedContent::Arriving(_) | OpenedContent::Bypass => None,
-    }
+    service.fetch_file(blob).await
 }

@@ -11,10 +11,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{RETRY_AFTER, RelayedBytes, RelayedRead};
 use crate::content::bases::{BaseLayer, BaseSearch};
-use crate::relay::{
-    ANSWER_WITHIN, MAX_OFFERED_BASES, PatchOffer, RelayError, RelayRequestKind, RelayResponse,
-    RelayedSource,
-};
+use crate::content::downloads::source::ReadRoute;
+use crate::relay::request::{ANSWER_WITHIN, MAX_OFFERED_BASES, PatchOffer, RelayRequestKind};
+use crate::relay::{RelayError, RelayResponse};
 
 enum PatchAnswer {
     /// With the layers that they refer to.
@@ -39,17 +38,17 @@ impl RelayedRead {
         if let Some((_, bytes)) = surplus.filter(|it| it.0 == range.start) {
             return Ok(stream::iter([Ok(self.keep_surplus(bytes, &range))]).boxed());
         }
-        let (began, context) = (Instant::now(), &self.context);
-        let size = context.shared.geometry.size();
+        let began = Instant::now();
+        let size = self.blob.size();
         let search = BaseSearch {
             site: &self.download.site.bases,
-            repository: &self.repository,
-            private: context.credentials.as_ref().map(|it| (&context.store, it)),
+            repository: &self.blob.repository,
+            private: self.blob.private(),
         };
         let base = self
             .download
             .base
-            .get_or_init(|| Box::pin(search.base_of(context.shared.digest, size)))
+            .get_or_init(|| Box::pin(search.base_of(self.blob.digest(), size)))
             .await;
         match self.request_patch(base, range.clone()).await? {
             PatchAnswer::Segments(response, base) => {
@@ -74,11 +73,11 @@ impl RelayedRead {
                     .lock()
                     .plan
                     .patch_is_late(began.elapsed(), bytes);
-                if self.download.source() != RelayedSource::Patch {
+                if self.download.source() != ReadRoute::Patch {
                     self.give_up_patch(&"the relay has not made it in time");
                 }
             }
-            PatchAnswer::Never => self.download.fall_back_to(RelayedSource::Whole),
+            PatchAnswer::Never => self.download.fall_back_to(ReadRoute::Whole),
         }
         Ok(stream::empty().boxed())
     }
@@ -155,9 +154,9 @@ impl RelayedRead {
     }
 
     fn give_up_patch(&self, error: &dyn Display) -> Option<Bytes> {
-        let task = self.context.shared.digest;
+        let task = self.blob.digest();
         tracing::warn!(%task, %error, "a patch cannot be used; reading the rest of the layer");
-        self.download.fall_back_to(RelayedSource::Whole);
+        self.download.fall_back_to(ReadRoute::Whole);
         None
     }
 }

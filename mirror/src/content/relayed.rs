@@ -1,6 +1,6 @@
 //! Reads a blob through the site's relay, as its [`RelayPlan`] decides.
 //!
-//! An opening returns with its first bytes. A body ends early when it fails, and the [reader](super::read) then opens the rest. So one
+//! An opening returns with its first bytes. A body ends early when it fails, and the download then opens the rest. So one
 //! mechanism serves for a late segment, a wrong one, a cut link and a restart.
 
 mod patch;
@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_swarm::SwarmHandle;
 use darner_mirror_swarm::sessions::SessionInput;
 use darner_mirror_upstream::{BlobBody, UpstreamErrorKind};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::{BoxFuture, pending, ready};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
@@ -21,16 +23,13 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::DownloadScope;
-use super::driver::DownloadContext;
-use super::intake::MeasuredRead;
-use super::read::{ReadError, open_blob};
-use super::waits::Bottleneck;
+use super::downloads::DownloadScope;
+use super::downloads::read::ReadError;
+use super::downloads::source::{BlobSource, ReadRoute, SourceOpening, SourceRead, SourcedDownload};
 use crate::content::bases::{BaseLayer, SiteBases};
-use crate::relay::{
-    RelayClient, RelayError, RelayPlan, RelayRequest, RelayRequestKind, RelayResponse,
-    RelayedSource,
-};
+use crate::relay::plan::RelayPlan;
+use crate::relay::request::{RelayRequest, RelayRequestKind};
+use crate::relay::{RelayClient, RelayError, RelayResponse};
 
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 /// A bypassed relay may have returned since its last ping.
@@ -45,14 +44,16 @@ type RelayedBytes = BoxStream<'static, Result<Bytes, RelayError>>;
 
 /// What a node needs to read through a relay.
 #[derive(Debug, Clone)]
-pub struct SiteRelay {
+pub(crate) struct SiteRelay {
     pub(crate) client: RelayClient,
     pub(crate) bases: SiteBases,
+    pub(crate) swarm: SwarmHandle,
+    pub(crate) shutdown: ProcessShutdown,
 }
 
 /// What one download knows of the relay.
 #[derive(Debug)]
-pub(super) struct RelayedDownload {
+struct RelayedDownload {
     site: SiteRelay,
     /// Found at the first read.
     base: OnceCell<Vec<BaseLayer>>,
@@ -71,85 +72,90 @@ struct RelayedState {
     saved: u64,
 }
 
-pub(super) enum RelayedOpening {
-    /// Its bytes on the link are reported and throttled already.
-    Body(BlobBody, RelayedSource),
-    /// The registry must be read, until this says that the relay is back.
-    Registry(BoxFuture<'static, ()>),
-}
-
 /// One opening of a blob.
 #[derive(Clone)]
-pub(super) struct RelayedRead {
-    pub(super) context: Arc<DownloadContext>,
-    pub(super) download: Arc<RelayedDownload>,
-    pub(super) repository: Repository,
-    pub(super) measured: Arc<MeasuredRead>,
+struct RelayedRead {
+    blob: SourceRead,
+    download: Arc<RelayedDownload>,
 }
 
-impl RelayedDownload {
-    pub(super) fn new(site: SiteRelay) -> Self {
-        Self {
-            site,
+impl BlobSource for SiteRelay {
+    fn begin(&self) -> Arc<dyn SourcedDownload> {
+        Arc::new(RelayedDownload {
+            site: self.clone(),
             base: OnceCell::new(),
             state: Mutex::default(),
+        })
+    }
+}
+
+impl SourcedDownload for RelayedDownload {
+    fn open(
+        self: Arc<Self>,
+        blob: SourceRead,
+        range: Range<u64>,
+    ) -> BoxFuture<'static, Result<SourceOpening, ReadError>> {
+        RelayedRead {
+            blob,
+            download: self,
         }
+        .open(range)
+        .boxed()
     }
 
-    /// Further connections would only fetch parts of a patch twice.
-    pub(super) fn may_be_patched(&self) -> bool {
-        self.source() == RelayedSource::Patch && !self.site.client.is_bypassed()
+    fn may_be_patched(&self) -> bool {
+        self.source() == ReadRoute::Patch && !self.site.client.is_bypassed()
     }
 
-    /// Whether a read would now wait for a relay that fails.
-    pub(super) async fn would_wait(&self) -> bool {
-        let relay = &self.site.client;
-        self.source() != RelayedSource::Registry
-            && !relay.is_bypassed()
-            && relay.check().await.is_err()
+    fn would_wait(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let relay = &self.site.client;
+            self.source() != ReadRoute::Registry
+                && !relay.is_bypassed()
+                && relay.check().await.is_err()
+        })
     }
 
-    /// How many of these written bytes count as saved by a patch.
-    pub(super) fn take_saved(&self, bytes: u64) -> u64 {
+    fn take_saved(&self, bytes: u64) -> u64 {
         let saved = &mut self.state.lock().saved;
         let taken = bytes.min(*saved);
         *saved -= taken;
         taken
     }
 
-    /// The blob did not have its digest. The next download of it reads the registry.
-    pub(super) fn mismatched(&self) {
+    fn mismatched(&self) {
         if let Some(repository) = &self.state.lock().received_from {
             self.site
                 .client
                 .not_delivered(repository, &RelayError::Wrong);
         }
     }
+}
 
-    fn source(&self) -> RelayedSource {
+impl RelayedDownload {
+    fn source(&self) -> ReadRoute {
         self.state.lock().plan.source()
     }
 
-    fn fall_back_to(&self, source: RelayedSource) {
+    fn fall_back_to(&self, source: ReadRoute) {
         self.state.lock().plan.fall_back_to(source);
     }
 }
 
 impl RelayedRead {
-    /// Fails if neither the relay nor the registry answers. The reader waits for that as for any outage.
-    pub(super) async fn open(self, range: Range<u64>) -> Result<RelayedOpening, ReadError> {
+    async fn open(self, range: Range<u64>) -> Result<SourceOpening, ReadError> {
         loop {
             let source = self.download.source();
-            if source == RelayedSource::Registry {
-                return Ok(RelayedOpening::Registry(pending().boxed()));
+            if source == ReadRoute::Registry {
+                return Ok(SourceOpening::Registry(pending().boxed()));
             }
             if self.is_relay_bypassed().await {
-                return Ok(RelayedOpening::Registry(
+                return Ok(SourceOpening::Registry(
                     self.relay().clone().until_back().boxed(),
                 ));
             }
             match self.attempt(source, range.clone()).await {
-                Ok(Some(body)) => return Ok(RelayedOpening::Body(body, source)),
+                Ok(Some(body)) => return Ok(SourceOpening::Body(body, source)),
                 Ok(None) => {}
                 Err(error) => self.failed(&error).await?,
             }
@@ -170,11 +176,11 @@ impl RelayedRead {
     /// `None` if there is no segment; the plan knows why.
     async fn attempt(
         &self,
-        source: RelayedSource,
+        source: ReadRoute,
         range: Range<u64>,
     ) -> Result<Option<BlobBody>, RelayError> {
-        let is_patch = source == RelayedSource::Patch;
-        let _waiting = is_patch.then(|| self.context.shared.waits.block(Bottleneck::Patch));
+        let is_patch = source == ReadRoute::Patch;
+        let _waiting = is_patch.then(|| self.blob.wait_for_patch());
         let mut bytes = if is_patch {
             Box::pin(self.open_patch(range.clone())).await?
         } else {
@@ -183,10 +189,10 @@ impl RelayedRead {
         let Some(first) = bytes.try_next().await? else {
             return Ok(None);
         };
-        self.relay().delivers(&self.repository);
+        self.relay().delivers(&self.blob.repository);
         let mut state = self.download.state.lock();
         state.plan.delivered();
-        state.received_from = Some(self.repository.clone());
+        state.received_from = Some(self.blob.repository.clone());
         let rest = bytes.scan(self.relay().clone(), |relay, next| {
             ready(next.inspect_err(|error| relay.failed(error)).ok())
         });
@@ -200,7 +206,7 @@ impl RelayedRead {
 
     async fn failed(&self, error: &RelayError) -> Result<(), ReadError> {
         if matches!(error, RelayError::Refused(_) | RelayError::Wrong) {
-            self.download.fall_back_to(RelayedSource::Registry);
+            self.download.fall_back_to(ReadRoute::Registry);
         } else {
             self.relay().failed(error);
             if matches!(error, RelayError::Key) || Box::pin(self.has_failed_for_long()).await? {
@@ -213,16 +219,19 @@ impl RelayedRead {
                 sleep(RETRY_AFTER).await;
             }
         }
-        if self.download.source() == RelayedSource::Registry {
-            self.relay().not_delivered(&self.repository, error);
+        if self.download.source() == ReadRoute::Registry {
+            self.relay().not_delivered(&self.blob.repository, error);
         }
         Ok(())
     }
 
     fn announce_bypass(&self) {
         let (relay, key) = (self.relay().clone(), bypass_key());
-        let (swarm, shutdown) = (self.context.swarm.clone(), self.context.shutdown.clone());
-        self.context.shutdown.spawn(async move {
+        let (swarm, shutdown) = (
+            self.download.site.swarm.clone(),
+            self.download.site.shutdown.clone(),
+        );
+        self.download.site.shutdown.spawn(async move {
             swarm.announce(vec![key]);
             tokio::select! {
                 () = relay.until_in_use() => swarm.send_input(SessionInput::Withdrawn(vec![key])).await,
@@ -233,22 +242,8 @@ impl RelayedRead {
 
     /// Requests one byte from the registry, to tell a failed relay from a cut link.
     async fn has_failed_for_long(&self) -> Result<bool, ReadError> {
-        let DownloadContext {
-            upstreams,
-            credentials,
-            shared,
-            ..
-        } = &*self.context;
-        let (failed_at, first_byte) = (Instant::now(), (0..1, shared.geometry.size()));
-        let answered = match open_blob(
-            upstreams,
-            credentials.as_ref(),
-            &self.repository,
-            &shared.digest,
-            first_byte,
-        )
-        .await
-        {
+        let failed_at = Instant::now();
+        let answered = match self.blob.probe_registry().await {
             Err(ReadError::Upstream(error)) if error.kind() == UpstreamErrorKind::Unavailable => {
                 Err(ReadError::Upstream(error))
             }
@@ -262,7 +257,14 @@ impl RelayedRead {
             .plan
             .failed(failed_at, answered.as_ref().ok().copied());
         answered?;
-        Ok(gives_up || !self.context.swarm.find(&bypass_key()).await.is_empty())
+        Ok(gives_up
+            || !self
+                .download
+                .site
+                .swarm
+                .find(&bypass_key())
+                .await
+                .is_empty())
     }
 
     async fn send(
@@ -271,12 +273,12 @@ impl RelayedRead {
         base: &[BaseLayer],
     ) -> Result<RelayResponse, RelayError> {
         let mut keys: Vec<_> = base.iter().filter_map(|it| it.key.clone()).collect();
-        if let DownloadScope::Private(key) = &self.context.scope {
+        if let DownloadScope::Private(key) = self.blob.scope() {
             keys.push(key.clone());
         }
         let request = RelayRequest {
-            repository: self.repository.clone(),
-            digest: self.context.shared.digest,
+            repository: self.blob.repository.clone(),
+            digest: self.blob.digest(),
             proofs: Vec::new(),
             kind,
         };
@@ -307,11 +309,7 @@ impl RelayedRead {
     async fn receive(&self, response: &mut RelayResponse) -> Result<Option<Bytes>, RelayError> {
         let bytes = response.next().await?;
         if let Some(bytes) = &bytes {
-            self.measured.received(bytes.len() as u64);
-            self.context
-                .received(bytes.len() as u64, self.measured.width())
-                .await;
-            self.context.upstream_limits(bytes.len() as u64).await;
+            self.blob.received(bytes.len() as u64).await;
         }
         Ok(bytes)
     }

@@ -7,6 +7,9 @@ use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldImageBlob, ImageFacts, MAX_BLOBS};
 use darner_proto::oci::{DescriptorKind, Manifest, Platform};
 
+/// The platform that buildx gives to attestations, which are not runnable images.
+pub(crate) const ATTESTATION_PLATFORM: &str = "unknown/unknown";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HeldManifest {
     /// Lists blobs.

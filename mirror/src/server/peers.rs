@@ -1,0 +1,71 @@
+//! Assembles the listener for other nodes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use darner_mirror_http::HttpServer;
+use darner_service::identity::ProcessIdentity;
+use darner_service::listener;
+use darner_service::settings::Settings;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+
+use super::{MirrorStartError, NodeServices};
+use crate::content::bases::held::peer_routes;
+use crate::content::downloads::DownloadDependencies;
+use crate::content::imports::peer_routes::ImportPeerFront;
+use crate::frontends::peers::hold_requests::MAX_HOLDS;
+use crate::frontends::peers::upload_queue::UploadQueue;
+use crate::frontends::peers::{PeerServerState, PiecesMetrics};
+
+/// The socket is bound first, because the node announces its address.
+pub(super) async fn bind(
+    settings: &Settings,
+) -> Result<(TcpListener, SocketAddr), MirrorStartError> {
+    let listen = settings.pieces.listen;
+    let failed = |source| MirrorStartError::Pieces { listen, source };
+    let listener = listener::bind(listen).await.map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    Ok((listener, address))
+}
+
+pub(super) fn server(
+    settings: &Settings,
+    identity: ProcessIdentity,
+    node: &NodeServices,
+    metrics: PiecesMetrics,
+) -> HttpServer {
+    let DownloadDependencies {
+        store,
+        upstreams,
+        bandwidth,
+        shutdown,
+        ..
+    } = node.downloads.parts();
+    let serving = PeerServerState {
+        store: store.clone(),
+        downloads: node.downloads.clone(),
+        resolver: node.resolver.clone(),
+        content: node.content.clone(),
+        files: upstreams.files().clone(),
+        role: settings.mirror.role,
+        upload_queue: UploadQueue::open(settings.pieces.upload_slots, shutdown),
+        hold_observer: node.imports.clone(),
+        holds: Arc::new(Semaphore::new(MAX_HOLDS)),
+        bandwidth: bandwidth.clone(),
+        metrics,
+        gossip: node.imports.spreader().gossip.clone(),
+        shutdown: shutdown.clone(),
+    };
+    let imports = ImportPeerFront {
+        imports: node.imports.clone(),
+        store: store.clone(),
+        blocked: node.blocked.clone(),
+        bandwidth: bandwidth.clone(),
+    };
+    let mut extras = imports.routes();
+    if node.relay.is_some() {
+        extras = extras.merge(peer_routes(store.clone(), node.private_store().cloned()));
+    }
+    crate::frontends::peers::server(identity, serving, node.private.as_ref(), extras)
+}
