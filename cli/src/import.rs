@@ -1,4 +1,4 @@
-//! Reads the files of `darner import`. `docs/reference/import.md` lists their forms. All of this blocks.
+//! Reads the files of `darner import`. `docs/how-to/air-gapped.md` lists their forms. All of this blocks.
 //!
 //! | module | does |
 //! |---|---|

@@ -159,7 +159,7 @@ class Cluster:
         # Longer than any rule waits.
         time.sleep(31 * MINUTE)
         first = {title: queries[0] for title, queries in self.prometheus.panels.items()}
-        assert first["Saved"] in (REPOSITORY / "docs/how-to/pulls.md").read_text().replace("7d", "$__range")
+        assert first["Saved"] in (REPOSITORY / "docs/how-to/monitoring.md").read_text().replace("7d", "$__range")
         for query, expected in {
             first["Saved"]: 8 * MB,
             first["Hit ratio"]: 2 / 3,

@@ -6,6 +6,9 @@
 //! [`push`] parses notifications and [`secret`] authenticates them. For a secret that is sent as it
 //! is, only a hash is stored; a signing secret is encrypted if there is a key (`[manager]
 //! seal_key_file`). A repeated notification returns the same job.
+//!
+//! A notification may have 1 MiB, and is recognised as repeated among the last 1,000 jobs. One without the secret gets 401,
+//! whether the webhook exists or not.
 
 use std::sync::Arc;
 

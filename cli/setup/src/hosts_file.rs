@@ -1,5 +1,10 @@
 //! `darner setup hosts-file`: carries out the plan for containerd's host files from a mirror's pod. It keeps no journal, and knows
 //! its own files and lines by their marks. Each file is replaced atomically.
+//!
+//! Without the chart, run it as root in a sidecar with `--keep --remove-at-end --adopt --root=/host
+//! --certs-dir=/host/certs.d --node-certs-dir=/etc/containerd/certs.d --authorities=/run/darner-node/authorities.json`.
+//! Mount the node's `certs.d` there, its `/etc` read-only at `/host/etc`, and at `/run/darner-node` an `emptyDir` that the
+//! mirror also reads. The mirror needs `[runtimes] host_root`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -6,6 +6,10 @@
 //! rates, windows and latencies, so a result rates the decisions and is not an exact forecast.
 //!
 //! All randomness comes from `--seed`: the same flags give the same result, bit for bit.
+//!
+//! Transfers share a link in chunks of 256 KiB, each with a window of 1.5 MiB. Every hash counts as signed by the node that
+//! read the piece upstream. With `--upstream-queue`, transfers that share that link lose one chunk in 40, and then wait for
+//! up to four times the queue's delay.
 
 mod build;
 mod control_plane;

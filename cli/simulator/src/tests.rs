@@ -64,7 +64,7 @@ fn a_cold_pull_reads_upstream_once_and_does_not_beat_the_limit() {
     assert!(over("p99") <= P99_SMALL, "{}", over("p99"));
 }
 
-/// The bound for the test above. Results for larger clusters are in `docs/reference/simulate.md`.
+/// The bound for the test above.
 const P99_SMALL: f64 = 1.7;
 
 /// In this run a frame reaches a node in the very nanosecond in which it may ask a busy parent again.

@@ -2,6 +2,8 @@
 //!
 //! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path, and to `HF_ENDPOINT` if no
 //! mirror answers. The token is read from where the hub's own tools keep it.
+//!
+//! A mirror's refusal is final. An `HF_ENDPOINT` whose path is `/hf` is the default for `--via`.
 
 use std::collections::HashSet;
 use std::ffi::OsString;

@@ -3,6 +3,10 @@
 //! The command signs a URL for each object with the credentials of its environment, and requests that URL from the
 //! mirror like any other. So the storage authorises each user, and no credential reaches a mirror: a signature is
 //! valid for one object and a limited time. Credentials that cannot sign are sent to the storage alone.
+//!
+//! Storage with Google's protocol needs `GOOGLE_BASE_URL`, and a route that ignores `X-Goog-*`. Storage with Azure's needs
+//! `AZURITE_BLOB_STORAGE_URL` (without the account) and `AZURE_STORAGE_USE_EMULATOR=true`, and a route that ignores `sv`,
+//! `sp`, `st`, `se`, `sr`, `sig` and `sk*`. `AZURE_USE_AZURE_CLI=true` uses the login of `az`.
 
 mod azure;
 mod connection;

@@ -4,6 +4,9 @@
 //! or an entry that is too large shows before the rest is read.
 //!
 //! A file may hold several archives, joined by `cat`. Each is indexed separately, since their paths are the same.
+//!
+//! The spool is in `TMPDIR`, else in the mirror's data directory if its token is readable, else in `/tmp`. Spools may take
+//! half of the free space there. An archive is refused if an image needs one of its sparse entries.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -1,4 +1,7 @@
 //! The files below one path of the command, which is a folder or an archive. No path or link leads out of it.
+//!
+//! If the top of a path has no images, the layouts below it count: at any depth in an archive, and two levels deep in a
+//! folder. No archive within a path is opened.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -2,6 +2,10 @@
 //!
 //! Many entries only belong to another one: its platforms, its referrers, its signatures, or the index that it is from. They
 //! need no name. Any other entry without a name is reported, and fails the import only if no entry has one.
+//!
+//! A name without a registry is Docker Hub's. An entry with only containerd's note of its repository is imported by its
+//! digest, and so is one whose tag a later entry has too. `app:1@sha256:…` also gets the tag, unless another entry is named
+//! `app:1`. A second import of an index adds its platforms and signatures to those that the cluster has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

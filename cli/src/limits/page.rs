@@ -16,7 +16,7 @@ const HEAD: &str = "# Fixed limits
 
 Generated from the code; do not edit.
 
-A refusal names the limit that caused it. Bandwidth limits are [settings](settings.md#limits). Unpacking on Kubernetes has [its own](../how-to/start-faster.md#limitations).
+A refusal names the limit that caused it. Bandwidth limits are [settings](settings.md#limits). Unpacking on Kubernetes has [its own](../how-to/start-faster.md).
 
 | what | limit | beyond it |
 |---|--:|---|
@@ -66,7 +66,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("imported images", count(imports::MAX_IMAGES), "`darner import` refuses further ones"),
         ("manifests and blobs of an imported image", count(imports::MAX_IMAGE_CONTENTS), "the same"),
         ("manifests and blobs of all imported images", count(imports::MAX_CONTENTS), "the same"),
-        ("layouts in one import", count(import::files::MAX_LAYOUTS), "`darner import` refuses it; see [the other limits of archives](import.md#limits)"),
+        ("layouts in one import", count(import::files::MAX_LAYOUTS), "`darner import` refuses it"),
         ("files in an imported archive", count(import::archive::MAX_ENTRIES), "the same"),
         ("size of its `index.json` or `manifest.json`", size(import::files::MAX_LIST), "the same"),
         ("window of its zstd compression", size(import::compression::MAX_ZSTD_WINDOW), "the same"),

@@ -2,6 +2,9 @@
 //!
 //! Files are written under a temporary name and renamed, so they are always complete. Existing blobs are still verified
 //! before reuse, in case of a crash. Interrupted blobs are kept in `.partial` until they are complete.
+//!
+//! A layout has one entry for each name, so a pull for another platform replaces the first. Until a pull has all its
+//! images, the layout has a file `unfinished`, about which `darner import` warns.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};

@@ -1,4 +1,6 @@
 //! Finds what is attached to a manifest: its referrers, and what cosign keeps under tags.
+//!
+//! A 403 or 404 counts as no signature. Signatures that are kept in another repository are not found.
 
 use darner_mirror_upstream::fallback_tag;
 use darner_proto::digest::Digest;

@@ -1,6 +1,9 @@
 //! Decides whether a response continues the bytes that a transfer has. Pure.
 //!
 //! `If-Range` alone is not enough: servers and caches exist that honour `Range` and ignore it.
+//!
+//! Without a known digest, resuming needs a strong `ETag`, or a `Last-Modified` that is a second older than the response.
+//! If a server sends neither a length nor chunks, only a digest tells a cut from the end.
 
 use std::fmt;
 

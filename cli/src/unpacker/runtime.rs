@@ -1,4 +1,6 @@
 //! Pulls with a runtime's own client, so that its mirrors, logins and signature policy apply.
+//!
+//! For containerd, credentials come from root's `.docker/config.json`. Passing them to `ctr` needs util-linux's `script`.
 
 use std::path::Path;
 use std::process::Stdio;

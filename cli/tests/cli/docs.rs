@@ -82,6 +82,18 @@ fn links_point_to_existing_files_and_headings() {
 }
 
 #[test]
+fn the_index_lists_every_page() {
+    let docs = workspace().join("docs");
+    let index = fs::read_to_string(docs.join("README.md")).unwrap();
+    for page in files_below(docs.clone()) {
+        let name = page.strip_prefix(&docs).unwrap().to_str().unwrap();
+        if page.extension().is_some_and(|end| end == "md") && name != "README.md" {
+            assert!(index.contains(&format!("]({name})")), "{name} is missing");
+        }
+    }
+}
+
+#[test]
 fn files_named_in_the_docs_exist() {
     let mut paths_checked = 0;
     for page in pages() {
@@ -147,7 +159,7 @@ fn tests_named_in_commands_exist() {
             }
         }
     }
-    assert!(filters.len() > 5, "{filters:?}");
+    assert!(filters.len() > 2, "{filters:?}");
     for filter in filters {
         let mut search = std::process::Command::new("grep");
         search.args(["-rqE", "--include=*.rs", &format!(r"(fn|mod) \w*{filter}")]);

@@ -56,43 +56,62 @@ fn help_starts_with_the_summary_from_the_command_list() {
 const COMMANDS_HEAD: &str = "\
 # Commands
 
-Generated from the program's help; do not edit. `darner help pulls show` and `man darner-pulls-show` have the same text.
-[Console and command line](../how-to/console.md#the-command-line) explains logins, output and tab completion.
+Generated from the binary's help; do not edit.
+
+For a command's flags, run `darner help pulls show` or `man darner-pulls-show`. Commands that call the manager need
+[a login](../how-to/access.md#log-in). With `-o json` they print [the API's response](openapi.json), and with `-q` only ids:
+
+```sh
+darner job ls --state running -q | xargs -rn1 darner job cancel
+```
+
+`darner help` lists the exit statuses.
+
+| Command | Purpose | Subcommands |
+|---|---|---|
 ";
 
 #[test]
 fn the_page_of_commands_is_the_committed_one() {
     let mut page = COMMANDS_HEAD.to_owned();
-    add_command(&[], &mut page);
-    for command in ["up", "pulls show", "manager token create", "completion"] {
-        let heading = format!("\n## darner {command}\n");
-        assert!(page.contains(&heading), "{command} is missing");
+    for name in subcommands(&help_of(&[])) {
+        let help = help_of(&[name]);
+        let summary = help.lines().next().unwrap();
+        let below = subcommands(&help).join(", ");
+        page += &format!("| `darner {name}` | {summary} | {below} |\n");
     }
     assert_snapshot("../../../docs/reference/commands.md", &page);
 }
 
-/// Adds a section for the command at `path`, and one for each command below it.
-fn add_command(path: &[&str], page: &mut String) {
+/// Released commands, flags and defaults must keep working, so each change to them has to show in a diff.
+#[test]
+fn the_help_of_all_commands_is_the_committed_one() {
+    let all = help_below(&[]);
+    for command in ["up", "pulls show", "manager token create", "completion"] {
+        let heading = format!("$ darner help {command}\n");
+        assert!(all.contains(&heading), "{command} is missing");
+    }
+    assert_snapshot("output/help.txt", &all);
+}
+
+fn help_of(path: &[&str]) -> String {
     let mut darner = darner();
     darner.env_clear().env("COLUMNS", "100");
     let done = darner.arg("help").args(path).assert().success();
-    let help = String::from_utf8_lossy(&done.get_output().stdout);
-    let mut words = vec!["darner"];
-    words.extend_from_slice(path);
-    let (title, anchor) = (words.join(" "), words.join("-"));
-    let lines: Vec<_> = help.trim_end().lines().map(str::trim_end).collect();
-    *page += &format!("\n## {title}\n\n```text\n{}\n```\n", lines.join("\n"));
+    String::from_utf8_lossy(&done.get_output().stdout).into_owned()
+}
 
-    let names = subcommands(&help);
-    if !names.is_empty() {
-        let links = names
-            .iter()
-            .map(|name| format!("[{name}](#{anchor}-{name})"));
-        *page += &format!("\nSee {}.\n", links.collect::<Vec<_>>().join(", "));
+/// The help of the command at `path`, and of each command below it.
+fn help_below(path: &[&str]) -> String {
+    let help = help_of(path);
+    let command = [&["darner", "help"], path].concat().join(" ");
+    let lines: Vec<_> = help.trim_end().lines().map(str::trim_end).collect();
+    let mut all = format!("$ {command}\n{}\n", lines.join("\n"));
+    for name in subcommands(&help) {
+        all += "\n";
+        all += &help_below(&[path, &[name]].concat());
     }
-    for name in names {
-        add_command(&[path, &[name]].concat(), page);
-    }
+    all
 }
 
 /// The commands that a help text lists, under any heading before its options.

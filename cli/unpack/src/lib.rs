@@ -20,6 +20,11 @@
 //!              '--> tree      writes its entries as containerd does
 //! containerd   the client for its gRPC API
 //! ```
+//!
+//! Each image holds one of containerd's download slots, and one slot must stay free. Four times an image's compressed size
+//! must fit on the disk, with 5 % to spare. eStargz, sparse files and paths through symbolic links are left to containerd.
+//! The process follows `discard_unpacked_layers` and `image_pull_with_sync_fs`. If it finds no config file of containerd,
+//! it syncs every layer and unpacks one image at a time. If it is killed or stuck, the pull goes on within three seconds.
 
 mod archive;
 mod claims;

@@ -1,4 +1,7 @@
 //! Decides when a job gives up, because it is stuck or containerd would be faster. Pure.
+//!
+//! A job ends if nothing arrives for ten seconds, or if it gets fewer cores than the chart's `fastUnpack.minCores`. An
+//! image may take an hour, or less if its config is below 450 bytes.
 
 use std::time::Duration;
 

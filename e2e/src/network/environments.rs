@@ -2,6 +2,9 @@
 //!
 //! An [`Environment`] has one value on each axis. [`pairs`] chooses the environments to test, and [`site`] builds one, with
 //! the servers of [`registry`].
+//!
+//! `./test all e2e:environments` compares containerd's pulls with and without Darner for all pairs of values.
+//! `DARNER_TEST_ROWS=3,17` repeats single rows, and `DARNER_PROGRAM` names another build.
 
 pub mod pairs;
 pub mod registry;

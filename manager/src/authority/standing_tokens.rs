@@ -1,5 +1,8 @@
 //! Standing join tokens: any number of processes may join with them, at any time. They come from a
 //! file, a Kubernetes Secret or both, and are read again while the manager runs.
+//!
+//! A line of the file is `darner-join.<role>.<16 hexadecimal digits>.<32 or more hexadecimal digits>`. These tokens do not
+//! admit a revoked node.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -13,6 +13,10 @@
 //! stored when the node came to it.
 //!
 //! A keep-alive reads only its node's items. Events that concern a whole job come once a second, and index it again.
+//!
+//! A node tries three times. It fails at once if the image or its platform is missing or its credentials are refused, and
+//! if all seeds fail like this, the mirrors do not try. A node that is away fails after 30 seconds; one that has left for
+//! good fails no job.
 
 mod index;
 

@@ -1,4 +1,6 @@
 //! The target nodes of a job.
+//!
+//! If no node has the labels, a command is refused, but a schedule or webhook still brings the image to the seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -3,6 +3,8 @@
 //!
 //! An algorithm accepts only keys of its own type, so a token cannot pass off a public key as a
 //! shared secret or go without a signature.
+//!
+//! The algorithms are RS256 to RS512, PS256 to PS512, ES256, ES384 and EdDSA.
 
 use std::collections::BTreeSet;
 

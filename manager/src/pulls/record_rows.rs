@@ -1,6 +1,8 @@
 //! Records of pulls in the database.
 //!
 //! Each outcome belongs to a ring of a fixed number of bytes, so a flood of checks or refusals pushes out no real pull.
+//!
+//! The ignored test `size_of_a_full_database` measures the disk space that this takes.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,8 @@
 //! Windows get equal shares, and what a short one does not need goes to the others. A window gives up memory as its client
 //! reads on, so a stalled client keeps what it has. That is why windows grow only within a part of the memory: the rest lets
 //! new windows begin at their shortest length. Beyond that, layers wait.
+//!
+//! A window has two pieces to 32 MiB. Windows grow within 40 MiB, and layers wait beyond 52 MiB.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -10,6 +10,9 @@
 //!
 //! Without a route, only the hosts of configured registries are allowed. Host names are resolved
 //! here, and the connection goes to the same addresses that were checked.
+//!
+//! Redirects are passed on to the client, so a file is known by its final URL. Large files of models are shared through the
+//! proxy only with `HF_HUB_DISABLE_XET=1`.
 
 mod intercept;
 mod target;

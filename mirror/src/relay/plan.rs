@@ -2,6 +2,10 @@
 //!
 //! A site pays for bytes, so it takes a patch however fast its link is. It goes on to the whole blob, or to the registry, only on
 //! evidence, and never back. A cut link is no evidence against the relay, since the registry does not answer then either.
+//!
+//! After a damaged patch or a lost base, the rest of the blob comes whole from the relay. So it does if the relay is busy
+//! for 45 seconds, or up to three minutes for gigabytes. The registry is read at once after a refusal, and after 30 seconds
+//! of failures.
 
 use std::time::Duration;
 

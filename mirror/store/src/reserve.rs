@@ -2,6 +2,9 @@
 //!
 //! The reserve is a fifth of a disk that workloads use. Elsewhere the default is a twentieth of the disk or 2 GiB,
 //! whichever is more, but at most a quarter of the available space. All content enters a store through `reserve_room`.
+//!
+//! Imported images may have no other source, so they stay longer. The node copies them to other nodes when free space is 2
+//! points below the reserve, and evicts them at 4.5 points below. Both marks are at least half of the reserve.
 
 use std::time::{Duration, Instant};
 

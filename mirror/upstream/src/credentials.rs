@@ -1,6 +1,10 @@
 //! The operator's credentials for one registry: a login from the manager, a user name with a password file, a Docker
 //! `config.json`, a credential helper, or this process's identity in a cloud. Files and helpers are consulted on every
 //! use, so a change takes effect with the next token.
+//!
+//! In `config.json` the closest entry wins: `host/path`, `host`, then `*.host`. A helper gets five seconds. A registry
+//! cache gets only the entry for its own host, and so does a `url` with a path or that of a built-in registry. Any other
+//! `url` falls back to the entry for `name`. `username` always goes to `url`.
 
 mod cloud;
 mod config;

@@ -2,6 +2,9 @@
 //! for each, and outlasts the client's token.
 //!
 //! Such a URL is a credential. It stays in the memory of its download, and is neither logged nor sent to another node.
+//!
+//! A client that sends only the registry's token gives the mirror no way to renew it. Its private blob is therefore read in
+//! parallel only from such a URL, and otherwise with one request.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! The registries that match one pattern. Each is set up on first use and kept in an LRU cache. They share their
 //! connections. The clouds' registries that no entry covers are one more such set.
+//!
+//! Registries that are built in by name ignore patterns, and `*` alone takes no `username`, client certificate or
+//! `token_service`. A pattern matches the first element of a request's path only if that has a dot or a port, so
+//! `library/redis` stays on Docker Hub. In a path, `[fd00::5]:5000` is written `fd00-0-0-0-0-0-0-5.ipv6_5000`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! A problem with traces is a warning and never stops the process: platforms set these variables for every pod,
 //! whatever the pod supports.
+//!
+//! It sends only uncompressed protobuf, and propagates only `tracecontext`. By default it follows the client's sampling
+//! decision, and otherwise traces every request. Pulls never wait for the collector.
 
 mod client;
 mod recorder;

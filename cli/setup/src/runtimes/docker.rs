@@ -8,6 +8,9 @@
 //! **Docker Hub always gets a host file**, whatever the version. Without one, Docker 28 and later
 //! use the same HTTP client for Docker Hub as for its mirrors. That client accepts any certificate
 //! if a mirror is on the loopback interface, and so also accepts any certificate for Docker Hub.
+//!
+//! Up to Docker 24, `docker build` uses a new mirror only after a restart. Deleting the key `registry-mirrors` also needs a
+//! restart. From 29.1, Docker can ask the mirror for referrers.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,9 @@
 //! k3s and RKE2, which generate the host files of their built-in containerd from a file of their
 //! own.
+//!
+//! The runtime is refused with `disable-default-registry-endpoint`, since nothing could be pulled while the mirror is down,
+//! and with `"*"` under `configs`, since k3s would ignore those credentials. Before the first start of k3s, entries without
+//! endpoints are taken as a sign of `embedded-registry`.
 
 use std::path::{Path, PathBuf};
 

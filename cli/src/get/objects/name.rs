@@ -2,6 +2,9 @@
 //!
 //! The clouds' tools take a key literally, so the name is not parsed as a URL: that would decode `%`, end the key at `#`
 //! or `?`, and resolve `..`. In the URL the key is percent-encoded, and the query is empty or names the version.
+//!
+//! A key is refused if it has `//`, a control character, or `.` or `..` between slashes. A name that ends in `/` needs
+//! `--recursive`, which takes only live objects.
 
 use percent_encoding::percent_decode_str;
 use reqwest::Url;

@@ -27,7 +27,7 @@ Prometheus gets 0 for a new counter or histogram, and its value from the next sc
 the first pulls of a new node, and those from a new registry. Darner recognises a scraper by the header
 `X-Prometheus-Scrape-Timeout-Seconds`; other clients always get the current values.
 
-The manual has [the alerts](../how-to/monitoring.md) and [the query for the saving](../how-to/pulls.md#how-much-traffic-was-saved).
+The manual has [the alerts](../how-to/monitoring.md#alerts) and [the query for the saving](../how-to/monitoring.md#how-much-traffic-was-saved).
 ";
 /// Folders of crates, and the headings of their metrics.
 const PARTS: [(&str, &str); 4] = [

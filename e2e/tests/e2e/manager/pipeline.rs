@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::manager::absent_nodes::prints;
 
-const PAGE: &str = include_str!("../../../../docs/how-to/pipeline.md");
+const PAGE: &str = include_str!("../../../../docs/how-to/pre-pull.md");
 
 /// Writes a file of the scene, and returns its path.
 fn write(scene: &Scene, name: &str, text: &str) -> Result<String> {
@@ -50,7 +50,8 @@ fn log_in_and_create_token(scene: &Scene, manager: &Darner, role: &str) -> Resul
 }
 
 async fn run_script(scene: &Scene, manager: &Darner, image: &str, token: &str) -> Result<Output> {
-    let script = PAGE.split("```").find_map(|it| it.strip_prefix("sh\n"));
+    let mut blocks = PAGE.split("```").filter_map(|it| it.strip_prefix("sh\n"));
+    let script = blocks.find(|it| it.starts_with("#!"));
     let script = write(scene, "script", script.context("the page has no script")?)?;
     let bin = scene.path("bin");
     if !bin.exists() {

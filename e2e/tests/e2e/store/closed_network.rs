@@ -1,4 +1,4 @@
-//! Carries a release to a cluster without a route, with the commands of docs/how-to/without-a-registry.md as they stand.
+//! Carries a release to a cluster without a route, with the commands of docs/how-to/air-gapped.md as they stand.
 
 mod office;
 
@@ -21,7 +21,7 @@ use darner_proto::digest::Digest;
 use office::{DOCKER, OCI, Office};
 
 const REGISTRY: &str = "registry.example";
-const GUIDE: &str = include_str!("../../../../docs/how-to/without-a-registry.md");
+const GUIDE: &str = include_str!("../../../../docs/how-to/air-gapped.md");
 
 /// The guide's first block of commands that has these words.
 fn guide(words: &str) -> Result<&'static str> {

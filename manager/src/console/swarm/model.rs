@@ -1,4 +1,7 @@
 //! Joins records of pulls into a rollout: the pulls of one image that follow each other without a long pause. Pure.
+//!
+//! A pause may last ten minutes. Pulls on a single node replace a rollout only after 300 of them. The size of a running
+//! pull is an estimate, because a runtime does not say which layers it will request.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

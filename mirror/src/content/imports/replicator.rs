@@ -2,6 +2,9 @@
 //!
 //! A round begins every five seconds, or less often among many nodes. It begins at once when the list, the owners or
 //! this node's state change.
+//!
+//! A holder that stops first hands over the blobs that no other node keeps, within `[shutdown] grace`. Its other copies are
+//! replaced unless it is back in 30 seconds, so a rolling upgrade moves nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -2,6 +2,8 @@
 //! repositories and names. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
 //! The layers of each confirmed manifest are then [proved](crate::content::service::proofs), one at a time.
 //! No pull renews these answers, so they are renewed here, and the cluster can serve the images in an outage weeks later.
+//!
+//! That costs the cluster one `GET` for each layer, and one for each manifest, which Docker Hub counts as a pull.
 
 use std::collections::HashSet;
 use std::io;

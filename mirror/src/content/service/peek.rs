@@ -4,6 +4,9 @@
 //!
 //! A client may join its peeks with later ranges. So the peeks are compared with the download before that serves a range,
 //! and the [rules for wrong bytes](super::open) cover them too.
+//!
+//! The file must be above 4 MiB. The range must be within 1/256 of the file from an end (128 KiB to 32 MiB), and no longer
+//! than 6 MiB or that distance, nor than an eighth of the file.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -5,6 +5,10 @@
 //!
 //! One node with room still stores a new layer: a seed, or else the first mirror. It keeps the layer whatever the runtimes do, reads
 //! upstream on more connections, and goes on if its client leaves.
+//!
+//! A node with room writes no copy of a layer that two other mirrors hold, unless containerd discards layers. Above 4 MiB
+//! it is enough that one other node has or fetches it. With `concurrent_layer_fetch_buffer`, a node without room shares a
+//! layer only after the pull, and only if it is public. Two clients of one node do not share a window.
 
 use std::io;
 use std::ops::Range;

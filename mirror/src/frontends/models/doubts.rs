@@ -7,6 +7,9 @@
 //! - The hub has reported its commit as missing. A cached branch names such a commit after its history is rewritten.
 //!
 //! That costs the hub one request, of the kind that the client would send without a mirror.
+//!
+//! After a rewritten history, one download on each node can still fail with `RevisionNotFound`. In an outage, lists lack
+//! what `expand` adds, and the only listed branch is `main`.
 
 use std::time::Duration;
 

@@ -10,6 +10,9 @@
 //!
 //! While the registry is unreachable, the mirror still demands passwords and its own tokens, so that clients can use
 //! their grants.
+//!
+//! BuildKit gets public images without a challenge, unless `[registry] logins` lists their registry, so that Buildx in a CI
+//! container can use the mirror.
 
 use std::net::IpAddr;
 

@@ -2,6 +2,10 @@
 //!
 //! The addresses of identity services come from the environment or are the cloud's fixed ones. No client and no registry
 //! has a say in them, so they bypass the address guard; redirects are not followed.
+//!
+//! The login is renewed every half hour, and goes only to a host that is a registry of that cloud, never to
+//! `public.ecr.aws`. The SDKs' variables for endpoints and `AWS_CA_BUNDLE` apply. `~/.aws` and Google's key and federation
+//! files are not read. The identity of an ECS task is untested.
 
 mod aws;
 mod azure;

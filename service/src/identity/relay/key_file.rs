@@ -1,4 +1,6 @@
 //! The text of `[relay] key_file`: on each line a key, and perhaps the name of its site. `#` begins a comment. Pure.
+//!
+//! While the file has a wrong line or is empty, the earlier keys stay in use. Only a wrong line is reported.
 
 use std::collections::HashSet;
 

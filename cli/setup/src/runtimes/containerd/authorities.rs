@@ -2,6 +2,10 @@
 //! `skip_verify` are left out: what a mirror reads with them would reach nodes that have neither.
 //!
 //! The list passes between two containers of a pod, and is never stored beyond it.
+//!
+//! These CAs count for the registry, its token service and its storage. On a host, the mirror's user must be able to read
+//! them. With the chart they must be in `certsDir` or below `/etc`, and those outside the sidecar's mounts are read only
+//! when the pod starts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -2,6 +2,13 @@
 //!
 //! The mirror comes first, and all else stays: the hosts that are asked, their order, and what is trusted. A new file hides
 //! what applied to its registries before, so it repeats that. Where the mirror would go around a host, it is left out.
+//!
+//! A `hosts.toml` is not adopted if it has headers or a host with only one of `pull` and `resolve`, or if it is in
+//! `_default` and names other hosts. containerd 1.x ignores a file without a `[host]` table, so adoption puts its `server`
+//! and `ca` into effect. Such a file is not adopted with `skip_verify`, or beside certificates that it does not name.
+//!
+//! `_default` would hide a later directory of `config_path`, so a pod repeats those entries in the first one. If they have
+//! headers or lie outside `/etc`, it writes no `_default`.
 
 use std::path::Path;
 

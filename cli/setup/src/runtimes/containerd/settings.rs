@@ -1,6 +1,10 @@
 //! The configuration that containerd reads: `config.toml` and the files that it imports. Releases
 //! merge them differently, and the settings of plugins have moved between versions of the file
 //! format.
+//!
+//! A file without `version` has no effect. Of imported files, 1.x uses the last section of a plugin, and 2.x merges keys.
+//! Up to 2.1, `config_path` has no default. From 2.2 the default is two directories, which the transfer service misreads as
+//! one path.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,7 @@
 //! The `registries.conf` files of containers/image: which of them a user's programs read, and which
 //! table applies to a registry.
+//!
+//! Up to Podman 5, a user's own `registries.conf` hides the system's drop-ins, and so bypasses the mirror.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

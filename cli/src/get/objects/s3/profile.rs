@@ -1,4 +1,7 @@
 //! Combines `--profile`, the environment and the two files of AWS, in the order of the AWS CLI. Pure.
+//!
+//! A profile may have keys, `credential_process`, `web_identity_token_file`, `region` and `endpoint_url`. Single sign-on
+//! and other roles need version 2 of the AWS CLI.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,9 @@
 //! The mirror's own tokens. Each contains its client's account and the one registry that it is for, encrypted with a key that ends
 //! with the process. So the mirror keeps no password between requests.
+//!
+//! A token is valid for an hour. With several registries in `[registry] logins`, a wrong password fails only at the first
+//! pull, and a login without a path is used for all of them. Docker's account for Docker Hub is used only if that list has
+//! `docker.io`.
 
 use std::time::Duration;
 
