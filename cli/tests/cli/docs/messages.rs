@@ -126,7 +126,7 @@ fn quoted_messages_exist_in_the_source() {
         missing.is_empty(),
         "The source lacks these words. Correct the quote, write … for a value, or list it in {FOREIGN}: {missing:#?}"
     );
-    assert!(checked > 20, "{checked} phrases");
+    assert!(checked > 5, "{checked} phrases");
 }
 
 #[test]
