@@ -68,11 +68,12 @@ app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 
+{{/* Flux appends +DIGEST to the chart's version, and a label cannot contain a plus sign. */}}
 {{- define "darner.labels" -}}
 {{ include "darner.selector" . }}
 app.kubernetes.io/version: {{ (index . 0).Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ (index . 0).Release.Service }}
-helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
+helm.sh/chart: darner-{{ (index . 0).Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{/* The labels and annotations of an object. Call with (list . "role"), and its own ones in a dict as a third item. */}}
