@@ -30,6 +30,9 @@ spec:
     # Mirrors come from the addresses of their nodes.
     - ports: [{ port: {{ . }} }]
     {{- end }}
+    {{- if and (eq $role "seed") ($.Values.relay).enabled }}
+    - ports: [{ port: relay }]
+    {{- end }}
     - ports: [{ port: metrics }]
       {{- with $.Values.networkPolicy.metricsFrom }}
       from: {{- toYaml . | nindent 8 }}
