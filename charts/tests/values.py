@@ -13,6 +13,7 @@ import yaml
 HERE = Path(__file__).parent
 CHART = HERE.parent / "darner"
 USUAL = f"--values={HERE}/usual.yaml"
+PRODUCTION = f"--values={CHART}/values-production.yaml"
 MIRROR = "DaemonSet/darner-mirror"
 SEED = "StatefulSet/darner-seed"
 ROLES = {
@@ -236,6 +237,32 @@ def each_term_of_an_affinity_leaves_out_virtual_nodes() -> None:
     assert "gpu" in str(first) and "fargate" in str(first) and "fargate" in str(second)
 
 
+def the_version_that_flux_sets_makes_a_valid_label() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.check_output([sys.argv[1], "package", CHART, "--version=1.0.0+0123abcd", "--destination", directory])
+        objects = render(chart=next(Path(directory).iterdir()))
+    assert objects[MIRROR]["metadata"]["labels"]["helm.sh/chart"] == "darner-1.0.0_0123abcd"
+
+
+def network_policies_admit_every_port_of_the_servers() -> None:
+    objects = render(PRODUCTION, f"--values={HERE}/relay.yaml")
+    for role in ("manager", "scheduler", "seed"):
+        ports = pod_of(objects[f"{ROLES[role]}/darner-{role}"])["containers"][0]["ports"]
+        rules = objects[f"NetworkPolicy/darner-{role}"]["spec"]["ingress"]
+        assert {it["port"] for rule in rules for it in rule["ports"]} == {it["name"] for it in ports}, role
+
+
+def production_values_replicate_and_spread_every_server() -> None:
+    objects = render(PRODUCTION)
+    for role in ("manager", "scheduler", "seed"):
+        workload = objects[f"{ROLES[role]}/darner-{role}"]
+        assert workload["spec"]["replicas"] > 1, role
+        spread = {it["topologyKey"]: it["labelSelector"] for it in pod_of(workload)["topologySpreadConstraints"]}
+        assert spread["topology.kubernetes.io/zone"] == spread["kubernetes.io/hostname"] == workload["spec"]["selector"]
+    assert {"PodDisruptionBudget/darner-manager", "PodDisruptionBudget/darner-scheduler"} <= objects.keys()
+    assert "PersistentVolumeClaim/data-darner-manager-0" not in objects
+
+
 def flow(value: dict) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
 
@@ -258,3 +285,6 @@ long_running_containers_get_only_what_they_need()
 a_strategy_keeps_its_zero()
 containerd_is_found_and_explicit_values_keep_their_meaning()
 each_term_of_an_affinity_leaves_out_virtual_nodes()
+the_version_that_flux_sets_makes_a_valid_label()
+network_policies_admit_every_port_of_the_servers()
+production_values_replicate_and_spread_every_server()
