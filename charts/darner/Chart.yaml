@@ -1,8 +1,9 @@
 apiVersion: v2
 name: darner
-description: A peer-to-peer pull-through mirror for OCI registries
+description: P2P image distribution for Kubernetes, with a pull-through registry mirror on every node
+keywords: [p2p, registry, mirror, cache, containerd, oci]
 type: application
-# The chart had numbers of its own before Darner 0.2, and Helm takes the highest.
+# The chart's version is independent of Darner's. Raise both for each release.
 version: 0.5.0
 appVersion: "0.3.0"
 kubeVersion: ">=1.26.0-0"

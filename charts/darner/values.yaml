@@ -2,6 +2,7 @@
 
 global:
   # Replaces the registry in `image` and `test.image`; their paths, tags and digests stay. It may end in a path.
+  # Copy the images there with `skopeo copy --all --preserve-digests`.
   imageRegistry: ""
 image:
   repository: darner
@@ -24,7 +25,7 @@ extraObjects: []
 # The servers' pods name no user or group, so that OpenShift can assign them. Mirrors keep the user that owns mirror.hostPath.
 platformAssignsUsers: false
 
-# Registries that need settings, such as an account or a certificate authority:
+# Registries that need settings, such as credentials or a CA certificate:
 # - name: registry.example.com
 #   url: https://registry.example.com    # write http:// for a registry without TLS
 #   tag_ttl: 60s                         # caches tags; by default every pull sees the latest push
@@ -50,20 +51,20 @@ defaultUpstream: docker.io
 # The proxy through which mirrors and seeds reach registries. Give them the one that containerd has:
 #   https: http://proxy.example:3128     # with a password: { secret: company-proxy, key: url }
 #   http: http://proxy.example:3128      # for registries without TLS
-#   noProxy: [.corp.example, 10.0.0.0/8] # or one text with commas; traffic within Darner and to Kubernetes needs no entry
+#   noProxy: [.corp.example, 10.0.0.0/8] # or a comma-separated string; traffic within Darner and to Kubernetes needs no entry
 # Traces use the proxy too, unless noProxy has their collector.
 proxy: {}
 
 identity:
-  # The manager gives every process a certificate, for the join token of its role. The tokens are in this Secret,
-  # under the keys `scheduler`, `seed` and `mirror`. The manager makes those that are missing, and reads the
+  # The manager issues each process a certificate in exchange for its role's join token. The tokens are in this Secret,
+  # under the keys `scheduler`, `seed` and `mirror`. The manager generates those that are missing, and reads the
   # Secret again while it runs. Empty: <release>-tokens.
   tokensSecret: ""
   # Processes use plain text and do not authenticate each other. Only for a trusted network.
   insecure: false
 
 # No manager, scheduler or seeds: only mirrors, which find each other by gossip. There is then no console and no
-# preheat: docs/how-to/without-servers.md.
+# pre-pull jobs or pins; `rollouts` and `startupTaint` still work. See docs/how-to/hosts.md#mirrors-only.
 withoutServers:
   enabled: false
   # A Secret with the key `cluster.key`, which makes a node a member. Empty: the mirrors generate one.
@@ -79,11 +80,13 @@ withoutServers:
 models: { enabled: false, port: 7426 }
 
 # Lets Docker, BuildKit and kind in pods pull through the mirror of their own node, at http://<release>-images.<namespace>:
-# docs/how-to/builds.md. List the pods' networks to turn it on, such as [10.244.0.0/16]. They get only public images
-# of built-in registries and `upstreams`, over plain HTTP.
+# docs/how-to/builds.md. List the pod CIDRs to turn it on, such as [10.244.0.0/16]. They get only public images
+# of built-in registries and `upstreams`, over plain HTTP. The port ignores credentials, and does not serve open repositories,
+# imported images, tag lists, files or models. Pods share the node's cache and bandwidth, but have a separate max_requests
+# limit. They can use an eighth of a registry's max_connections for lookups, and a quarter for downloads.
 pods: { networks: [], port: 7428 }
 
-# For sites behind slow links: docs/how-to/sites.md. Near the registry, set `enabled`: the first seed becomes the relay,
+# For edge sites: docs/how-to/edge-sites.md. Near the registry, set `enabled`: the first seed becomes the relay,
 # behind the Service <release>-relay. At a site, set `address` to that Service's host:port. Both need a Secret whose
 # `relay.key` has the site's key, or at the relay the keys of all sites.
 relay:
@@ -93,15 +96,26 @@ relay:
   service: { type: LoadBalancer, port: 7427, annotations: {} }
 
 # Mirrors and seeds take their zone and region from their Node, and jobs and pins select nodes by any of its labels.
-# Mirrors also see there which images their Node pulls without them.
+# Mirrors also use the Node's image list to detect pulls that bypass them.
 nodeLabels: { enabled: true }
 
-# docs/how-to/start-faster.md explains the next six, and the rights that they grant.
-# Unpacks the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
+# docs/how-to/start-faster.md explains pre-pulling and the startup taint, and the RBAC permissions that they need.
+# Pre-pulls the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
+# The annotation also works on a pod template, and "false" exempts a workload from its namespace's annotation. Image volumes
+# are included; CronJobs and Argo Rollouts are not. Pause a Deployment, or use OnDelete, to prepare all nodes before any pod is
+# replaced. The seeds also fetch the images of pods that are waiting for a node.
 rollouts: { enabled: false }
-# Lets jobs and pins unpack images, with the pull secrets of the release's namespace and of these, which must exist.
+# Lets jobs and pins pre-pull images, with the imagePullSecrets of the release's namespace and of these, which must exist.
 unpack: { enabled: false, namespaces: [] }
-# If your policies demand labels or resources of every pod, set them here for the pods that unpack images.
+# The pods that pre-pull images. Set the labels and resources that your policies require. The pods run in Darner's namespace,
+# unless they need a workload's imagePullSecrets. These rules keep them out of the workloads' way:
+# - If a ResourceQuota counts them, it must have room for 100 more pods, and for at least as many as are already in use. In
+#   Darner's namespace and in unpack.namespaces, room for ten is enough.
+# - No PodDisruptionBudget may select them. Add { key: darner/unpack, operator: DoesNotExist } to an empty selector.
+# - They leave two pod slots free on a node, avoid nodes under disk pressure, and wait twelve seconds after a node has joined or
+#   lost a taint. A job waits at most two minutes for a pod that is starting.
+# - An image of unknown size counts as 1 GiB or as the node's largest image, and needs at most a quarter of the disk.
+# They cannot run in a namespace that injects sidecars or forbids user 65532, but they opt out of Istio and Linkerd.
 unpackPods:
   labels: {}
   # Requested and set as limits, such as { cpu: 10m, memory: 32Mi }.
@@ -114,6 +128,8 @@ unpackPods:
 #   nodeSelector: { pool: gpu }          # default: all nodes
 #   unpack: true                         # then also namespace, pullSecrets and serviceAccount
 #   checkEvery: 5m                       # how often a node checks whether the tag has moved
+# A pin checks a private tag with a pod, unless the mirrors have credentials. Karpenter ignores that pod only in Darner's
+# namespace, so keep the pull secret there.
 pins: []
 # Unpacks layers for containerd while they download, so that pods start sooner: see docs/how-to/fast-unpack.md.
 # It adds a container with containerd's socket to each mirror's pod, which amounts to root on the node.
@@ -126,12 +142,14 @@ fastUnpack:
     requests: { cpu: 500m, memory: 128Mi }
   # If a busy node gives it fewer CPU cores, it leaves the image to containerd. With 0 it never does.
   minCores: 0.5
-# Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools set it.
+# Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools must set it. The Cluster
+# Autoscaler recognises a startup taint by this prefix. Where the chart configures /etc/containerd, the controller also waits
+# until containerd is set to use the mirror. The node then gets the event MirrorReady.
 startupTaint:
   enabled: false
   key: startup-taint.cluster-autoscaler.kubernetes.io/darner
   timeout: 2m
-# Narrows the rights to create pods and to edit nodes. It needs Kubernetes 1.30.
+# Restricts the RBAC permissions to create pods and to edit nodes. It needs Kubernetes 1.30.
 admissionPolicy: { enabled: true }
 
 # For the Prometheus Operator: a PodMonitor of all processes, and files/alerts.yaml as a PrometheusRule. The labels are
@@ -142,10 +160,12 @@ alerts: { enabled: false, labels: {}, annotations: {} }
 dashboard: { enabled: false, labels: { grafana_dashboard: "1" }, annotations: {} }
 
 # Restricts access to each port. The lists are peers as in a NetworkPolicy; an empty list allows all sources.
+# Mirrors use the host network, which NetworkPolicies do not cover.
 networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
 
 # `helm test` reads this image through the mirror of every node, twice. It also has each kubelet pull Darner's own image,
-# and fails if that bypasses the mirror. With image.pullPolicy=Never it skips that pull.
+# and fails if that bypasses the mirror. With image.pullPolicy=Never it skips that pull. The test covers the nodes that
+# existed at the last install or upgrade.
 test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 
 # Each of the roles below also takes:
@@ -189,18 +209,19 @@ console:
   service: { type: ClusterIP, annotations: {} }
   # The Ingress uses the same Secret. cert-manager creates that if you set `annotations: { cert-manager.io/cluster-issuer: … }`.
   ingress: { enabled: false, className: "", annotations: {} }
-  # Creates an HTTPRoute for these Gateways. If your own authority issued the certificate, name a ConfigMap with its `ca.crt`.
+  # Creates an HTTPRoute for these Gateways. If a private CA issued the certificate, name a ConfigMap with its `ca.crt`.
   gateway: { parentRefs: [], caConfigMap: "" }
 
 manager:
   # For a first administrator `admin` without the setup link, name the Secret with its password:
   # files:
   #   manager.admin_password_file: { secret: darner-admin, key: password }
-  # More than one manager needs PostgreSQL: give `files` a manager.postgres_url_file. They then use no volume.
+  # For high availability, replicas share PostgreSQL and use no volume: see values-production.yaml.
   replicas: 1
   resources:
     requests: { cpu: 50m, memory: 64Mi }
     limits: { memory: 256Mi }
+  # Without a volume, a replaced manager loses its accounts, rules and jobs, and all processes join again.
   persistence:
     enabled: true
     size: 1Gi
@@ -237,6 +258,8 @@ seed:
   resources:
     requests: { cpu: 200m, memory: 128Mi }
     limits: { memory: 1Gi }
+  # Growing a volume needs allowVolumeExpansion. Volumes cannot shrink, so a rollback to a smaller size reports an error, but
+  # applies everything else. Without a default StorageClass, each seed uses up to 10 GiB of its node's disk.
   persistence:
     enabled: true
     size: 100Gi
@@ -247,11 +270,12 @@ seed:
 
 # One mirror on every node.
 mirror:
-  # Content is kept here on the node, beside what containerd keeps.
+  # The directory of the mirror's cache on the node.
   hostPath: /var/lib/darner
-  # Keeps that directory when the chart is uninstalled. Imported images stay in any case.
+  # Keeps that directory when the chart is uninstalled. Imported images are always kept. So is the cache if the API
+  # server does not confirm that the DaemonSet was deleted; the mirror logs that.
   keepData: false
-  # Mirrors also trust the certificate authorities of their node. An init container without privileges copies them from /etc.
+  # Mirrors also trust the CA certificates of their node. An init container without privileges copies them from /etc.
   nodeTrustStore: true
   # For public and private content together. store.private_capacity in `settings` gives private content separate space.
   capacity: 20GiB
@@ -266,13 +290,14 @@ mirror:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
     limits: { memory: 1Gi }
-  # Resources of the steps that prepare the node.
+  # Resources of the containers that prepare the node.
   setupResources:
     requests: { cpu: 10m, memory: 16Mi }
     limits: { memory: 64Mi }
-  # With system-node-critical, a node that runs short does not evict its mirror. Some clusters, GKE among them, start such
+  # With system-node-critical, a node under pressure does not evict its mirror. Some clusters, GKE among them, start such
   # pods outside kube-system only if a ResourceQuota allows it.
   priorityClassName: ""
+  # On a full node a mirror stays Pending. `helm upgrade` adds such mirrors to maxUnavailable, so that they block no rollout.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: { maxUnavailable: 10% }
@@ -287,11 +312,12 @@ mirror:
     # container finds it in /etc/containerd, or in that directory of k3s or RKE2. docs/security.md lists the mounts.
     certsDir: auto
     # A registry with its own directory in certsDir bypasses the mirror, unless the sidecar adds the mirror to its hosts.toml
-    # while it runs. null: only to files that name just their registry and its authority, and that k3s did not generate.
+    # while it runs. null: only to files that name just their registry and its CA, and that k3s did not generate.
     # false: to none. true: also to the others; one that names a cache needs the same hosts in `upstreams`.
     adopt: null
     # Where containerd keeps its data. Mirrors serve its layers to other nodes, and keep no second copy of them.
     # auto: /var/lib/containerd, or its place in k3s, RKE2 and k0s. Set "" if the nodes have another runtime.
+    # With auto, here and in certsDir, the missing directories are created and remain as empty directories.
     root: auto
     # true or false: writes this value for discard_unpacked_layers to /etc/containerd on each node. It takes effect when
     # containerd restarts, and stays after `helm uninstall`. With true, only the mirror keeps a copy of each layer, and

@@ -1,4 +1,4 @@
-"""Measures the figures of docs/how-to/start-faster.md, as ratios within one run."""
+"""Measures what the features of docs/how-to/start-faster.md gain, as ratios within one run."""
 
 import io
 import json

@@ -6,7 +6,7 @@
 {{- $root := index . 0 }}
 {{- $name := printf "%s-%s" (include "darner.globalName" .) (index . 2) }}
 {{- if semverCompare "<1.30.0-0" $root.Capabilities.KubeVersion.Version }}
-{{- fail "Kubernetes before 1.30 cannot narrow the rights for rollouts, unpack and startupTaint: read docs/how-to/start-faster.md, and set admissionPolicy.enabled=false to grant them in full" }}
+{{- fail "Kubernetes before 1.30 cannot restrict the RBAC permissions for rollouts, unpack and startupTaint: read docs/how-to/start-faster.md, and set admissionPolicy.enabled=false to grant them in full" }}
 {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
