@@ -27,17 +27,15 @@ mod objects;
 mod partial;
 mod tree;
 
-use crate::pull::client::parse_mirror;
+use crate::mirror_connection::{LOCAL_MIRROR, parse_mirror};
 use crate::run::{say, show};
 use crate::transfer::ExpectedContent;
 use crate::transfer::progress::Progress;
 use client::GetClient;
-pub(crate) use client::{path, refused, shown};
+pub(crate) use client::refused;
 pub(crate) use error::GetError;
 use file::{AcceptedPages, GetRequest};
 use partial::is_stdout;
-
-const LOCAL_MIRROR: &str = "http://127.0.0.1:7420";
 
 #[derive(Debug, clap::Args)]
 #[command(

@@ -32,6 +32,7 @@ mod limits;
 mod manager;
 mod manual;
 mod mirror;
+mod mirror_connection;
 mod pull;
 mod put;
 mod run;

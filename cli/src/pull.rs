@@ -39,8 +39,8 @@ mod signatures;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use crate::mirror_connection::MirrorConnection;
 pub(crate) use command::{PullArgs, run};
-pub(crate) use connection::MirrorConnection;
 pub(crate) use direct::docker_config;
 pub(crate) use error::PullError;
 pub(crate) use manifests::PullBlob;

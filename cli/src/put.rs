@@ -13,19 +13,17 @@ use darner_mirror::frontends::files::local;
 use darner_proto::digest::Digest;
 use futures_util::{TryStreamExt as _, stream};
 use reqwest::header::CONTENT_LENGTH;
-use reqwest::{StatusCode, Url};
+use reqwest::{Method, StatusCode, Url};
 use serde_json::json;
 
-use crate::get::{GetError, path, refused, shown};
-use crate::pull::client::parse_mirror;
+use crate::get::{GetError, refused};
+use crate::mirror_connection::{LOCAL_MIRROR, MirrorConnection, parse_mirror};
 use crate::run::{OutputFormat, result, say};
 use crate::transfer::progress::Progress;
 use crate::transfer::{ExpectedContent, Received, TransferEvent, blocking};
 
 /// Bytes read and sent at a time.
 const CHUNK: usize = 1 << 20;
-/// Short, because the mirror is on this host.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -42,7 +40,7 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
     replicas: Option<u8>,
     /// The mirror that receives it
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = parse_mirror)]
+    #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
     via: Box<Url>,
     /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
@@ -70,11 +68,8 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     let path_of_file = args.file.clone();
     let input = blocking(move || PutInput::read(&path_of_file)).await?;
     let PutInput { digest, size, .. } = input;
-    let client = crate::http_clients::for_node()
-        .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
-        .connect_timeout(CONNECT_TIMEOUT)
-        .build()
-        .map_err(GetError::Client)?;
+    let mirror =
+        MirrorConnection::with_options(&args.via, None, |http| http).map_err(GetError::Client)?;
     let name = args.file.file_name().unwrap_or_default().to_string_lossy();
     let progress = Arc::new(Progress::new());
     let opened = TransferEvent::Opened {
@@ -88,8 +83,8 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
         counter.on_event(&row, TransferEvent::Received(chunk.len() as u64));
     });
     let body = reqwest::Body::wrap_stream(chunks);
-    let mut request = client
-        .put(path(&args.via, &format!("file/{digest}")))
+    let mut request = mirror
+        .request(Method::PUT, &format!("/file/{digest}"))
         .header(CONTENT_LENGTH, size)
         .body(body);
     if let Some(ttl) = args.ttl {
@@ -98,7 +93,7 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     if let Some(replicas) = args.replicas {
         request = request.header(local::REPLICAS, u16::from(replicas));
     }
-    let server_name = format!("the mirror at {}", shown(&args.via));
+    let server_name = format!("the mirror at {}", mirror.url());
     let sent = request.send().await;
     let line = progress.finish(&name);
     if stamp(&input.file).ok() != Some(input.stamp) {

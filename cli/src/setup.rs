@@ -41,7 +41,7 @@ pub(crate) struct SetupArgs {
     #[command(flatten)]
     run: SetupRunArgs,
     /// URL of the mirror
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = mirror_url)]
+    #[arg(long, value_name = "URL", default_value = crate::mirror_connection::LOCAL_MIRROR, value_parser = mirror_url)]
     mirror: String,
     /// Use TLS between the runtimes and the mirror, and trust only the mirror's own authority: for
     /// hosts where an untrusted program could take over the mirror's port. Needs `[registry] tls =

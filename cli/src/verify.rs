@@ -17,8 +17,9 @@ use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
+use crate::mirror_connection::{LOCAL_MIRROR, parse_mirror};
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
-use crate::pull::{self, MirrorConnection, PlatformChoice, Pulled, client};
+use crate::pull::{self, MirrorConnection, PlatformChoice, Pulled};
 use crate::run::{OutputFormat, result, say, temporary_directory};
 use crate::transfer::TransferEvent;
 
@@ -36,7 +37,7 @@ pub(crate) struct VerifyArgs {
     #[arg(add = crate::cluster::live_names::images())]
     image: ImageName,
     /// The mirror to read through
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
+    #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
     via: Box<Url>,
     /// Platform of the image, as OS/ARCH[/VARIANT] [default: this machine's]
     #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]

@@ -12,10 +12,9 @@ use serde::de::DeserializeOwned;
 
 use super::cells::printable;
 use super::client::{ClientError, env_directory};
-use crate::http_clients::{self, is_loopback};
-use crate::pull::client::parse_mirror;
+use crate::http_clients::is_loopback;
+use crate::mirror_connection::{LOCAL_MIRROR, MirrorConnection, parse_mirror};
 
-const LOCAL_MIRROR: &str = "http://127.0.0.1:7420";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
@@ -30,8 +29,7 @@ pub(super) struct MirrorFlags {
 
 #[derive(Clone)]
 pub(super) struct MirrorClient {
-    http: reqwest::Client,
-    url: String,
+    connection: MirrorConnection,
     /// The token, and the data directory that it is from.
     token: Option<(String, PathBuf)>,
 }
@@ -60,13 +58,12 @@ impl MirrorFlags {
             None if self.via.as_deref().is_none_or(is_loopback) => default_token(),
             None => None,
         };
-        let url = self.via.as_deref().map_or(LOCAL_MIRROR, Url::as_str);
-        let http = http_clients::for_node().connect_timeout(REQUEST_TIMEOUT);
-        Ok(MirrorClient {
-            http: http.build().map_err(ClientError::Http)?,
-            url: url.trim_end_matches('/').to_owned(),
-            token,
-        })
+        let local = parse_mirror(LOCAL_MIRROR).map_err(ClientError::Usage)?;
+        let via = self.via.as_ref().unwrap_or(&local);
+        let connection =
+            MirrorConnection::with_options(via, None, |http| http.connect_timeout(REQUEST_TIMEOUT))
+                .map_err(ClientError::Http)?;
+        Ok(MirrorClient { connection, token })
     }
 }
 
@@ -98,7 +95,7 @@ impl MirrorClient {
 
     /// It has no timeout.
     pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let request = self.http.request(method, format!("{}{path}", self.url));
+        let request = self.connection.request(method, path);
         match &self.token {
             Some((token, _)) => request.bearer_auth(token.trim()),
             None => request,
@@ -114,7 +111,11 @@ impl MirrorClient {
         }
         let reason = response.text().await.unwrap_or_default();
         let reason: String = reason.trim().chars().take(500).collect();
-        let detail = format!("the mirror at {} refuses: {}", self.url, printable(&reason));
+        let detail = format!(
+            "the mirror at {} refuses: {}",
+            self.connection.url(),
+            printable(&reason)
+        );
         Err(ClientError::Refused { status, detail })
     }
 
@@ -134,7 +135,7 @@ impl MirrorClient {
                 status,
                 detail: format!(
                     "the mirror at {} shows no records; it must run this version, and other hosts need --data-dir",
-                    self.url
+                    self.connection.url()
                 ),
             },
             error => error,
@@ -143,7 +144,7 @@ impl MirrorClient {
 
     fn unreachable(&self, error: reqwest::Error) -> ClientError {
         ClientError::MirrorUnreachable {
-            mirror: self.url.clone(),
+            mirror: self.connection.url().to_owned(),
             why: with_causes(&error.without_url()),
         }
     }

@@ -12,17 +12,16 @@ use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, COOKIE, HeaderMap, HeaderName, HeaderValue,
     IF_MODIFIED_SINCE, IF_RANGE, LINK, LOCATION, RANGE,
 };
-use reqwest::{Response, StatusCode, Url, redirect};
+use reqwest::{Method, Response, StatusCode, Url, redirect};
 use tokio::time::timeout;
 
 use super::listing::ListingEntry;
 use super::objects::{ObjectVersion, Objects};
 use super::{GetArgs, GetError, GetTarget};
+use crate::mirror_connection::{MirrorConnection, configured};
 use crate::run::say;
 use crate::transfer::{MAX_RETRIES, ResumePoint, TransferResponse, next_chunk};
 
-/// A mirror is on this host; a file's server may be far.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Some servers generate a file before they send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A mirror that waits for a file still answers a ping within this time.
@@ -47,9 +46,10 @@ pub(super) enum GetRoute {
 
 #[derive(Debug)]
 pub(super) struct GetClient {
-    mirror_endpoint: GetEndpoint,
-    origin_endpoint: GetEndpoint,
-    via: Url,
+    mirror: MirrorConnection,
+    origin: reqwest::Client,
+    /// For each [`GetRoute`], whether its server has responded since the client last gave up on it.
+    has_responded: [AtomicBool; 2],
     /// Takes the place of the public hub.
     hub: Option<Url>,
     headers: HeaderMap,
@@ -58,23 +58,6 @@ pub(super) struct GetClient {
     expected: Option<Digest>,
     only_mirror: bool,
     objects: Objects,
-}
-
-/// The HTTP client for the mirror or for the origin server.
-#[derive(Debug)]
-struct GetEndpoint {
-    http: reqwest::Client,
-    /// Whether the server has responded since the client last gave up on it.
-    has_responded: AtomicBool,
-}
-
-impl GetEndpoint {
-    fn new(builder: reqwest::ClientBuilder) -> Result<Self, GetError> {
-        Ok(Self {
-            http: builder.build().map_err(GetError::Client)?,
-            has_responded: AtomicBool::new(false),
-        })
-    }
 }
 
 /// The range and the condition of a request.
@@ -122,21 +105,18 @@ pub(super) struct GetResponse {
 
 impl GetClient {
     pub(super) fn new(args: &GetArgs, expected: Option<Digest>) -> Result<Self, GetError> {
-        let configured = |builder: reqwest::ClientBuilder| {
+        let options = |builder: reqwest::ClientBuilder| {
             builder
-                .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
-                .connect_timeout(CONNECT_TIMEOUT)
                 .read_timeout(FIRST_BYTE_TIMEOUT)
                 .http1_allow_obsolete_multiline_headers_in_responses(true)
                 .http1_ignore_invalid_headers_in_responses(true)
         };
-        let mirror_endpoint = configured(crate::http_clients::for_node());
-        let origin_endpoint = configured(reqwest::Client::builder());
+        let origin = options(configured(reqwest::Client::builder()));
         // Of the user's headers, the library withholds only these from another host.
         let mut names = args.headers.iter().map(|(name, _)| name);
         let has_other_headers = names.any(|name| name != AUTHORIZATION && name != COOKIE);
         // `send_request` follows the redirects that would take them there, and the hub's, which have the hash of the file.
-        let origin_endpoint = origin_endpoint.redirect(redirect::Policy::custom(move |attempt| {
+        let origin = origin.redirect(redirect::Policy::custom(move |attempt| {
             let leaves = |from: &Url| has_other_headers && from.origin() != attempt.url().origin();
             if attempt
                 .previous()
@@ -149,9 +129,10 @@ impl GetClient {
             }
         }));
         Ok(Self {
-            mirror_endpoint: GetEndpoint::new(mirror_endpoint)?,
-            origin_endpoint: GetEndpoint::new(origin_endpoint)?,
-            via: (*args.via).clone(),
+            mirror: MirrorConnection::with_options(&args.via, None, options)
+                .map_err(GetError::Client)?,
+            origin: origin.build().map_err(GetError::Client)?,
+            has_responded: Default::default(),
             hub: None,
             headers: args.headers.iter().cloned().collect(),
             named: args.what.clone(),
@@ -165,20 +146,13 @@ impl GetClient {
         Self { hub, ..self }
     }
 
-    fn endpoint(&self, route: GetRoute) -> &GetEndpoint {
-        match route {
-            GetRoute::Mirror => &self.mirror_endpoint,
-            GetRoute::Server => &self.origin_endpoint,
-        }
-    }
-
     /// How many consecutive retries without progress are allowed after `error`.
     pub(super) fn max_retries(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> u32 {
         let last = !self.has_fallback(route, target, error);
         match error {
             // A server that has never responded is unlikely to be restarting.
             GetError::Unreachable { .. }
-                if !self.endpoint(route).has_responded.load(Ordering::Relaxed) =>
+                if !self.has_responded[route as usize].load(Ordering::Relaxed) =>
             {
                 0
             }
@@ -194,9 +168,7 @@ impl GetClient {
     /// Whether the origin server is next, once the retries for `error` are used up.
     pub(super) fn falls_back(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> bool {
         if error.is_unreachable() {
-            self.endpoint(route)
-                .has_responded
-                .store(false, Ordering::Relaxed);
+            self.has_responded[route as usize].store(false, Ordering::Relaxed);
         }
         self.has_fallback(route, target, error) && error.is_request_error()
     }
@@ -307,9 +279,7 @@ impl GetClient {
                 server_name: server_name.clone(),
                 source: source.without_url(),
             })?;
-            self.endpoint(route)
-                .has_responded
-                .store(true, Ordering::Relaxed);
+            self.has_responded[route as usize].store(true, Ordering::Relaxed);
             let url = match (&current, route) {
                 (GetTarget::Digest(_), _) => None,
                 (_, GetRoute::Server) => Some(response.url().clone()),
@@ -360,34 +330,34 @@ impl GetClient {
             if let Ok(result) = timeout(PING_TIMEOUT, &mut sent).await {
                 return result;
             }
-            let ping = self.mirror_endpoint.http.get(path(&self.via, "v2/"));
+            let ping = self.mirror.request(Method::GET, "/v2/");
             ping.timeout(PING_TIMEOUT).send().await?;
         }
     }
 
     fn request(&self, route: GetRoute, target: &GetTarget) -> (reqwest::RequestBuilder, String) {
-        let mirror = format!("the mirror at {}", shown(&self.via));
+        let mirror = format!("the mirror at {}", self.mirror.url());
+        let at_mirror = |path: &str| self.mirror.request(Method::GET, path);
         match (route, target) {
             (GetRoute::Server, GetTarget::Url(url)) => {
                 let hub = self.hub.as_ref().filter(|_| is_hub_url(url));
                 let mut at = hub.map_or((**url).clone(), |hub| {
-                    path(hub, url.path().trim_start_matches('/'))
+                    let mut at = hub.clone();
+                    let path = url.path().trim_start_matches('/');
+                    at.set_path(&format!("{}/{path}", hub.path().trim_end_matches('/')));
+                    at
                 });
                 at.set_query(url.query());
                 let host = format!("the host {}", at.host_str().unwrap_or_default());
-                (self.origin_endpoint.http.get(at), host)
+                (self.origin.get(at), host)
             }
-            (_, GetTarget::Digest(digest)) => {
-                let url = path(&self.via, &format!("file/{digest}"));
-                (self.mirror_endpoint.http.get(url), mirror)
-            }
+            (_, GetTarget::Digest(digest)) => (at_mirror(&format!("/file/{digest}")), mirror),
             (_, GetTarget::Url(url)) if is_hub_url(url) => {
-                let mut here = path(&self.via, &format!("hf{}", url.path()));
-                here.set_query(url.query());
-                (self.mirror_endpoint.http.get(here), mirror)
+                let query = url.query().map(|it| format!("?{it}")).unwrap_or_default();
+                (at_mirror(&format!("/hf{}{query}", url.path())), mirror)
             }
             (_, GetTarget::Url(url) | GetTarget::Object(url)) => {
-                let mut request = self.mirror_endpoint.http.get(path(&self.via, "file"));
+                let mut request = at_mirror("/file");
                 // A URL is ASCII once it is parsed.
                 if let Ok(mut value) = HeaderValue::from_str(url.as_str()) {
                     value.set_sensitive(true);
@@ -433,19 +403,6 @@ fn redirected(url: &Url, route: GetRoute, response: &Response) -> Option<Url> {
     let next = url.join(own.unwrap_or(location)).ok()?;
     let is_safe = url.scheme() == "http" || next.scheme() == "https";
     (redirects && is_safe).then_some(next)
-}
-
-/// A path of a mirror.
-pub(crate) fn path(via: &Url, path: &str) -> Url {
-    let mut url = via.clone();
-    let prefix = via.path().trim_end_matches('/');
-    url.set_path(&format!("{prefix}/{path}"));
-    url
-}
-
-/// A mirror's address, for messages.
-pub(crate) fn shown(via: &Url) -> &str {
-    via.as_str().trim_end_matches('/')
 }
 
 impl GetResponse {

@@ -14,7 +14,7 @@ use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::{StatusCode, Url};
 use serde_json::Value;
 
-use super::client::{GetClient, GetResponse, shown};
+use super::client::{GetClient, GetResponse};
 use super::file::{AcceptedPages, GetRequest, download};
 use super::listing::is_name;
 use super::partial::is_stdout;
@@ -93,7 +93,7 @@ fn client(args: &mut GetArgs) -> Result<GetClient, GetError> {
     if let Some(mirror) = endpoint
         .as_ref()
         .filter(|url| url.path().trim_end_matches('/') == "/hf")
-        && shown(&args.via) == LOCAL_MIRROR
+        && args.via.as_str().trim_end_matches('/') == LOCAL_MIRROR
     {
         *args.via = mirror.join("/").map_err(|_| GetError::HubEndpoint)?;
     }

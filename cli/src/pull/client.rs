@@ -8,9 +8,10 @@ use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::MAX_MANIFEST;
 use parking_lot::Mutex;
 use reqwest::header::{ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, LINK, RANGE};
-use reqwest::{RequestBuilder, Response, StatusCode, Url};
+use reqwest::{RequestBuilder, Response, StatusCode};
 
-use super::connection::{MirrorConnection, authorized, read_all, successful};
+use super::MirrorConnection;
+use super::connection::{authorized, read_all, successful};
 use super::direct;
 use super::direct::DirectRegistries;
 use super::error::PullError;
@@ -57,22 +58,6 @@ pub(super) struct PullManifestResponse {
     pub(super) digest: Digest,
     pub(super) media_type: String,
     pub(super) bytes: Bytes,
-}
-
-/// The URL of a mirror, from a command line.
-pub(crate) fn parse_mirror(text: &str) -> Result<Box<Url>, String> {
-    let example = "a mirror's URL is like http://127.0.0.1:7420";
-    let url: Url = text
-        .parse()
-        .map_err(|error| format!("{error}; {example}"))?;
-    let plain = url.query().is_none() && url.fragment().is_none();
-    if !matches!(url.scheme(), "http" | "https") || !url.has_host() || !plain {
-        return Err(example.to_owned());
-    }
-    if !url.username().is_empty() || url.password().is_some() {
-        return Err("credentials in a URL end up in logs; a mirror needs none".to_owned());
-    }
-    Ok(Box::new(url))
 }
 
 impl PullSource {
@@ -310,20 +295,6 @@ mod tests {
             let request = client.request(RequestedObject::Manifest("x".parse().unwrap()));
             let request = client.to_mirror(&mirror, &request).build().unwrap();
             assert_eq!(request.url().as_str(), expected);
-        }
-    }
-
-    #[test]
-    fn invalid_mirror_urls_are_refused() {
-        for text in [
-            "",
-            "127.0.0.1:7420",
-            "ftp://x",
-            "http://u:p@x",
-            "http://x?a=b",
-            "http://",
-        ] {
-            assert!(parse_mirror(text).is_err(), "{text:?}");
         }
     }
 }

@@ -14,12 +14,13 @@ use reqwest::Url;
 use serde_json::Value;
 
 use super::bundle::PullBundle;
-use super::client::{PullSource, parse_mirror};
+use super::client::PullSource;
 use super::direct::{DirectRegistries, docker_config};
 use super::layout::{self, Layout};
 use super::progress::PullProgress;
 use super::{MirrorConnection, PlatformChoice, PullError, earlier};
 use crate::cluster::{live_names, name_list};
+use crate::mirror_connection::{LOCAL_MIRROR, parse_mirror};
 use crate::run::{USAGE, result, say};
 
 #[derive(Debug, clap::Args)]
@@ -36,7 +37,7 @@ pub(crate) struct PullArgs {
     #[arg(long, short, value_name = "FILE")]
     from: Vec<PathBuf>,
     /// The mirror to pull through
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = parse_mirror)]
+    #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
     via: Box<Url>,
     /// Read the registries without a mirror, with Docker's logins
     #[arg(long, conflicts_with = "via")]

@@ -1,5 +1,5 @@
-//! The one HTTP client with which `pull`, `verify`, `setup` and `doctor` speak to a mirror. It follows challenges as a
-//! runtime without a login does.
+//! The registry API of a mirror, for `pull`, `verify`, `setup` and `doctor`. Challenges are followed as by a runtime
+//! without credentials.
 
 use std::time::Duration;
 
@@ -9,16 +9,13 @@ use darner_proto::name::RegistryName;
 use http_auth::ChallengeParser;
 use oci_distribution::errors::OciEnvelope;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
-use reqwest::{
-    Certificate, Client, ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url,
-};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{Detail, PullError};
+use crate::mirror_connection::{MirrorConnection, configured};
 
-/// A mirror is on this host or the next one.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mirror answers within ten seconds, and then bytes keep moving.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// For requests that a mirror answers without a registry.
@@ -31,13 +28,6 @@ const MAX_DETAIL: usize = 500;
 /// The `service` in a challenge that a mirror of darner makes itself.
 const OWN_SERVICE: &str = "darner";
 
-/// Clones share their connections.
-#[derive(Debug, Clone)]
-pub(crate) struct MirrorConnection {
-    http: Client,
-    via: Url,
-}
-
 #[derive(Deserialize)]
 struct TokenResponse {
     token: Option<String>,
@@ -48,21 +38,8 @@ impl MirrorConnection {
     /// `ca` is the only authority to trust, in PEM; without it the system's.
     pub(crate) fn new(via: &str, ca: Option<&str>) -> Result<Self, PullError> {
         let via = Url::parse(via).map_err(|error| malformed(via, error))?;
-        let mut builder = configured(crate::http_clients::for_node());
-        if ca.is_some() || via.scheme() == "http" {
-            let ca = Certificate::from_pem_bundle(ca.unwrap_or_default().as_bytes());
-            builder = builder.tls_certs_only(ca.map_err(PullError::Client)?);
-        }
-        let http = builder.build().map_err(PullError::Client)?;
-        Ok(Self { http, via })
-    }
-
-    pub(crate) fn url(&self) -> &str {
-        self.via.as_str().trim_end_matches('/')
-    }
-
-    pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("{}{path}", self.url()))
+        Self::with_options(&via, ca, |http| http.read_timeout(READ_TIMEOUT))
+            .map_err(PullError::Client)
     }
 
     /// A `GET` that the mirror answers without a registry.
@@ -140,8 +117,8 @@ impl MirrorConnection {
             return Ok(None);
         };
         let subject = format!("a token of {}", url.origin().ascii_serialization());
-        let answer = if url.origin() == self.via.origin() {
-            self.json(&subject, self.http.get(url)).await
+        let answer = if let Some(request) = self.get_if_own(&url) {
+            self.json(&subject, request).await
         } else {
             // The registry's own service is reached as the runtime reaches it: with the system's authorities and proxy.
             let failed = |error: reqwest::Error| PullError::TokenService {
@@ -179,13 +156,6 @@ impl MirrorConnection {
             source: error.without_url(),
         }
     }
-}
-
-fn configured(builder: ClientBuilder) -> ClientBuilder {
-    builder
-        .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
-        .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
 }
 
 /// The `Authorization` header with a token.

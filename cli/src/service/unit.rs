@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::output_of;
+use crate::mirror_connection::MirrorConnection;
 use crate::up::reachable;
 
 /// A process retries an unreachable manager for ever.
@@ -61,17 +62,15 @@ impl SystemdUnit {
     }
 
     async fn wait_until_ready(&self, admin: SocketAddr, manager: Option<&str>) -> Result<()> {
-        let client = crate::http_clients::for_node()
-            .timeout(PROBE_TIMEOUT)
-            .build()?;
-        let url = format!("http://{}/readyz", reachable(admin));
+        let node = MirrorConnection::new(&format!("http://{}", reachable(admin)), None)?;
         let started = Instant::now();
         while started.elapsed() < START_TIMEOUT {
             let reaches_manager = match manager {
                 Some(url) => accepts_connections(url).await,
                 None => true,
             };
-            let health = async { client.get(&url).send().await?.json::<Value>().await };
+            let probe = node.local("/readyz").timeout(PROBE_TIMEOUT);
+            let health = async { probe.send().await?.json::<Value>().await };
             let health = health.await.unwrap_or_default();
             ensure!(self.is_running()?, "has ended");
             // A node that has a certificate gets ready without its manager too.

@@ -6,7 +6,8 @@ use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
 use darner_setup::{FoundRuntime, ProbeFailure, ProbeReport, RuntimeFamily, SetupOptions};
 
-use crate::pull::client::{PullClient, RegistryNaming, parse_mirror};
+use crate::mirror_connection::parse_mirror;
+use crate::pull::client::{PullClient, RegistryNaming};
 use crate::pull::{self, MirrorConnection, PlatformChoice, PullError, progress};
 use crate::run::temporary_directory;
 
