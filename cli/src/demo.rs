@@ -2,12 +2,12 @@
 //! network, nothing left behind.
 //!
 //! All parts are real: a small upstream registry, a manager, a scheduler, a seed and the mirrors. Each has its own data
-//! directory and ports, and they communicate over loopback. The clients are those of `darner pull`. The upstream
+//! directory and ports, and they communicate over loopback. The client is the library `oci-client`. The upstream
 //! registry itself counts the upstream bytes that the table shows.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -16,10 +16,12 @@ use darner_service::secret::Secret;
 use darner_service::settings::LogSettings;
 use darner_service::telemetry;
 use futures_util::future::try_join_all;
+use indicatif::ProgressBar;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 mod bars;
+mod client;
 mod cluster;
 mod counts;
 mod image;
@@ -28,13 +30,13 @@ mod rate_limiter;
 mod report;
 mod upstream;
 
-use bars::{DemoBars, NodeBar};
+use bars::DemoBars;
+use client::DemoClient;
 use cluster::{DemoBaseSettings, DemoCluster, DemoNode, KeptDemo};
 use image::DemoImage;
 use report::{DemoRound, NodeRow};
 use upstream::DemoUpstream;
 
-use crate::pull::{self, PlatformChoice};
 use crate::run::{say, show};
 
 /// As shells report a process that SIGINT ended.
@@ -95,6 +97,7 @@ pub(crate) async fn run(args: DemoArgs) -> ExitCode {
 
 /// Runs the demo in a temporary directory, which is removed on every outcome.
 async fn in_directory(args: &DemoArgs) -> anyhow::Result<ExitCode> {
+    let client = DemoClient::new().context("the HTTP client cannot be created")?;
     // Catch signals from here on, so that cleanup always runs.
     let mut interrupt =
         signal(SignalKind::interrupt()).context("signal handlers cannot be installed")?;
@@ -104,7 +107,7 @@ async fn in_directory(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let dir = make_directory()?;
     let mut cluster = DemoCluster::default();
     let outcome = tokio::select! {
-        outcome = run_demo(args, dir.path(), &mut cluster) => outcome,
+        outcome = run_demo(args, dir.path(), client, &mut cluster) => outcome,
         _ = interrupt.recv() => Ok(ExitCode::from(INTERRUPTED)),
         _ = hangup.recv() => Ok(ExitCode::from(INTERRUPTED)),
         _ = terminate.recv() => Ok(ExitCode::from(INTERRUPTED)),
@@ -128,6 +131,7 @@ fn make_directory() -> anyhow::Result<TempDir> {
 async fn run_demo(
     args: &DemoArgs,
     dir: &Path,
+    client: DemoClient,
     cluster: &mut DemoCluster,
 ) -> anyhow::Result<ExitCode> {
     let start_time = Instant::now();
@@ -155,7 +159,7 @@ async fn run_demo(
         image.layers(),
     ));
     let demo = DemoContext {
-        dir,
+        client,
         image,
         cluster,
         upstream: &upstream,
@@ -164,9 +168,9 @@ async fn run_demo(
     if let Some(kept) = kept {
         match demo.keep_rolling_out(args, &kept).await? {}
     }
-    let cold = demo.round("cold").await?;
+    let cold = demo.round().await?;
     show(format_args!("\n{}\n", cold.table()))?;
-    let again = demo.round("again").await?;
+    let again = demo.round().await?;
     show(format_args!("{}\n", again.sentence()))?;
     show(format_args!("\n{}\n", cold.comparison(args.upstream_rate)))?;
     let ratio = cold.ratio() + again.ratio();
@@ -180,7 +184,7 @@ async fn run_demo(
 }
 
 struct DemoContext<'a> {
-    dir: &'a Path,
+    client: DemoClient,
     image: DemoImage,
     cluster: &'a DemoCluster,
     upstream: &'a DemoUpstream,
@@ -203,7 +207,7 @@ impl DemoContext<'_> {
                 self.image.name(),
                 kept.admin_password.reveal(),
             ))?;
-            let round = self.round("kept").await?;
+            let round = self.round().await?;
             show(format_args!("{}\n", round.comparison(args.upstream_rate)))?;
             tokio::time::sleep(ROLLOUT_PAUSE).await;
             version += 1;
@@ -214,22 +218,19 @@ impl DemoContext<'_> {
     }
 
     /// Pulls on all nodes at once, as clients that hold nothing.
-    async fn round(&self, name: &str) -> anyhow::Result<DemoRound> {
+    async fn round(&self) -> anyhow::Result<DemoRound> {
         let (seed, nodes) = (self.cluster.seed()?, self.cluster.mirrors());
         let (sent_before, seed_before) = (self.upstream.sent(), seed.fetched()?);
-        let clients = self.dir.join(format!("clients-{name}"));
         let bars = DemoBars::new(nodes, self.image.size(), self.bars)?;
         let start_time = Instant::now();
         let pulls = nodes.iter().zip(bars.of_nodes());
-        let pulls = pulls.map(|(node, bar)| self.pull(node, &clients, bar));
+        let pulls = pulls.map(|(node, bar)| self.pull(node, bar));
         let rows = tokio::select! {
             rows = try_join_all(pulls) => rows?,
             failed = bars.follow(nodes) => match failed? {},
         };
         let took = start_time.elapsed();
         bars.clear();
-        let checked = rows.iter().map(|row| self.check(clients.join(&row.name)));
-        try_join_all(checked).await?;
         Ok(DemoRound {
             nodes: rows,
             seed: seed.fetched()? - seed_before,
@@ -239,33 +240,13 @@ impl DemoContext<'_> {
         })
     }
 
-    async fn pull(
-        &self,
-        node: &DemoNode,
-        clients: &Path,
-        bar: &NodeBar,
-    ) -> anyhow::Result<NodeRow> {
-        let output = clients.join(&node.name);
-        std::fs::create_dir_all(&output)?;
+    async fn pull(&self, node: &DemoNode, bar: &ProgressBar) -> anyhow::Result<NodeRow> {
         let before = node.fetched()?;
         let start_time = Instant::now();
-        let request = pull::ImagePullRequest {
-            image: &self.image.name().parse()?,
-            via: &format!("http://{}", node.address).parse()?,
-            ca: None,
-            output: &output,
-            choice: PlatformChoice::Host,
-        };
-        let pulled = pull::pull(&request, bar).await;
-        let pulled = pulled.with_context(|| format!("the pull on {} failed", node.name))?;
+        let pulled = self.client.pull(&self.image, node.address, bar).await;
+        pulled.with_context(|| format!("the pull on {} failed", node.name))?;
         let took = start_time.elapsed();
-        if pulled.digest != self.image.digest() {
-            bail!(
-                "{} pulled {}, which is another image",
-                node.name,
-                pulled.digest
-            );
-        }
+        bar.finish();
         let fetched = node.fetched()? - before;
         if !self.bars {
             let seconds = took.as_secs_f64();
@@ -274,25 +255,9 @@ impl DemoContext<'_> {
         Ok(NodeRow {
             name: node.name.clone(),
             fetched,
-            store: pulled.fetched.saturating_sub(fetched.sum()),
+            store: self.image.size().saturating_sub(fetched.sum()),
             took,
         })
-    }
-
-    /// Compares a client's image with the original byte for byte, then deletes it to free space.
-    async fn check(&self, output: PathBuf) -> anyhow::Result<()> {
-        let image = self.image.clone();
-        let work = move || {
-            for (digest, bytes) in image.blobs() {
-                let path = output.join("blobs/sha256").join(digest.hex());
-                let held = std::fs::read(&path)?;
-                if held != *bytes {
-                    bail!("{} is not what the registry has", path.display());
-                }
-            }
-            std::fs::remove_dir_all(&output).context("a pulled image cannot be removed")
-        };
-        tokio::task::spawn_blocking(work).await?
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Requests to a mirror are those of a container runtime, with `?ns=` naming the registry. No source is trusted: every
 //! manifest and blob is checked against its digest and size before it enters the layout. Blobs from an earlier pull are
-//! reused, and partial ones are resumed. `verify`, `setup` and `demo` use [`pull`] and [`check`], for one image alone.
+//! reused, and partial ones are resumed. `verify` and `setup` use [`pull`] and [`check`], for one image alone.
 //!
 //! ```text
 //! command --> bundle --> client   one request, over `connection` to a mirror or `direct` to a registry
@@ -51,7 +51,7 @@ use manifests::PullImageContent;
 use progress::{PullEvent, PullObserver};
 
 /// Blobs fetched at once, as containerd does; the mirror fetches each from many sides at once.
-const MAX_CONCURRENT_BLOBS: usize = 3;
+pub(crate) const MAX_CONCURRENT_BLOBS: usize = 3;
 
 /// Which images of an index are meant.
 #[derive(Debug, Clone)]

@@ -7,8 +7,6 @@ use indicatif::{BinaryBytes, MultiProgress, ProgressBar, ProgressDrawTarget, Pro
 
 use super::cluster::DemoNode;
 use super::counts::Fetched;
-use crate::pull::progress::{PullEvent, PullObserver};
-use crate::transfer::TransferEvent;
 
 /// How often the bars update a node's bytes by source.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -16,13 +14,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct DemoBars {
     all: MultiProgress,
-    nodes: Vec<NodeBar>,
+    nodes: Vec<ProgressBar>,
     /// Each node's counters at the start of the round.
     before: Vec<Fetched>,
 }
-
-#[derive(Debug)]
-pub(super) struct NodeBar(ProgressBar);
 
 impl DemoBars {
     /// Bars up to `size` bytes; `visible` on a terminal only.
@@ -36,7 +31,7 @@ impl DemoBars {
         let bar = |node: &DemoNode| {
             let bar = all.add(ProgressBar::new(size).with_style(style()));
             bar.set_prefix(node.name.clone());
-            NodeBar(bar)
+            bar
         };
         let bars = nodes.iter().map(bar).collect();
         let before = nodes.iter().map(DemoNode::fetched);
@@ -48,7 +43,7 @@ impl DemoBars {
     }
 
     /// In the order of the nodes.
-    pub(super) fn of_nodes(&self) -> &[NodeBar] {
+    pub(super) fn of_nodes(&self) -> &[ProgressBar] {
         &self.nodes
     }
 
@@ -58,7 +53,7 @@ impl DemoBars {
         loop {
             ticks.tick().await;
             for ((bar, node), before) in self.nodes.iter().zip(nodes).zip(&self.before) {
-                bar.0.set_message(sources(node.fetched()? - *before));
+                bar.set_message(sources(node.fetched()? - *before));
             }
         }
     }
@@ -66,22 +61,6 @@ impl DemoBars {
     pub(super) fn clear(&self) {
         // A terminal that is gone needs no clearing.
         let _ = self.all.clear();
-    }
-}
-
-impl PullObserver for NodeBar {
-    fn on_event(&self, event: PullEvent<'_>) {
-        match event {
-            PullEvent::Transfer { blob, event } => match event {
-                TransferEvent::Opened { .. } => {}
-                TransferEvent::Received(bytes) | TransferEvent::Reused(bytes) => self.0.inc(bytes),
-                TransferEvent::Cut { at, error } => {
-                    tracing::warn!(digest = %blob.digest, at, %error, "a client was cut off");
-                }
-            },
-            PullEvent::Done { .. } => self.0.finish(),
-            _ => {}
-        }
     }
 }
 

@@ -1,13 +1,19 @@
-//! An HTTP client that pulls like a runtime: the manifest by tag, everything else by digest, three
-//! blobs at a time. It checks every byte.
+//! A client that pulls like a runtime, and sends raw HTTP for tests of the protocol.
+//!
+//! The library `oci-client` fetches manifests and blobs. It follows only a challenge of `/v2/`, while a mirror passes on
+//! the registry's challenge for a manifest. So the first `HEAD` is raw, and the library is handed the credentials.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use darner_proto::digest::Hasher;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, Method};
+use oci_distribution::client::{BlobResponse, ClientConfig, ClientProtocol};
+use oci_distribution::errors::DigestError;
+use oci_distribution::secrets::RegistryAuth;
+use oci_distribution::token_cache::RegistryTokenType;
+use oci_distribution::{Client, Reference, RegistryOperation};
 
 use crate::darner::Darner;
 use crate::data::image::{TestBlob, TestImage};
@@ -27,6 +33,7 @@ pub const WRONG_BYTES: &str = "WRONG BYTES REACHED A CLIENT";
 const CONCURRENT_BLOBS: usize = 3;
 /// The maximum number of times that an interrupted download is resumed.
 const RESUMES: u32 = 5;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of one mirror, for one registry.
 #[derive(Debug, Clone)]
@@ -34,13 +41,7 @@ pub struct TestClient {
     http: reqwest::Client,
     base: String,
     registry: String,
-    credentials: Option<ClientCredentials>,
-}
-
-#[derive(Debug, Clone)]
-enum ClientCredentials {
-    Password(String, String),
-    Token(String),
+    credentials: RegistryAuth,
 }
 
 /// A completely received response.
@@ -70,23 +71,20 @@ impl TestClient {
         let http = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(Duration::from_secs(2))
+            .connect_timeout(CONNECT_TIMEOUT)
             .build()?;
         Ok(Self {
             http,
             base: base.to_owned(),
             registry: registry.to_owned(),
-            credentials: None,
+            credentials: RegistryAuth::Anonymous,
         })
     }
 
     /// The same client with a user's credentials.
     pub fn with_credentials(&self, user: &str, password: &str) -> Self {
         Self {
-            credentials: Some(ClientCredentials::Password(
-                user.to_owned(),
-                password.to_owned(),
-            )),
+            credentials: RegistryAuth::Basic(user.to_owned(), password.to_owned()),
             ..self.clone()
         }
     }
@@ -94,7 +92,7 @@ impl TestClient {
     /// The same client with a token.
     pub fn with_token(&self, token: &str) -> Self {
         Self {
-            credentials: Some(ClientCredentials::Token(token.to_owned())),
+            credentials: RegistryAuth::Bearer(token.to_owned()),
             ..self.clone()
         }
     }
@@ -104,11 +102,9 @@ impl TestClient {
         let url = format!("{}/v2/{path}?ns={}", self.base, self.registry);
         let request = self.http.request(method, url).header("accept", ACCEPT);
         match &self.credentials {
-            Some(ClientCredentials::Password(user, password)) => {
-                request.basic_auth(user, Some(password))
-            }
-            Some(ClientCredentials::Token(token)) => request.bearer_auth(token),
-            None => request,
+            RegistryAuth::Basic(user, password) => request.basic_auth(user, Some(password)),
+            RegistryAuth::Bearer(token) => request.bearer_auth(token),
+            RegistryAuth::Anonymous => request,
         }
     }
 
@@ -139,6 +135,12 @@ impl TestClient {
             "{path} is {digest}, not {}",
             image.digest
         );
+        let media_type = head.header("content-type")?;
+        let is_it = |it: &TestBlob| it.digest == image.digest && it.media_type == media_type;
+        ensure!(
+            image.manifests.iter().any(is_it),
+            "{path} has type {media_type}"
+        );
         client.pull_by_digest(image).await
     }
 
@@ -159,7 +161,7 @@ impl TestClient {
         let challenge = response
             .headers
             .get("www-authenticate")
-            .filter(|_| self.credentials.is_none())?;
+            .filter(|_| self.credentials == RegistryAuth::Anonymous)?;
         let challenge = String::from_utf8_lossy(challenge.as_bytes());
         let parameter = |name: &str| {
             let (_, rest) = challenge
@@ -189,11 +191,17 @@ impl TestClient {
 
     /// Pulls an image by its digest.
     pub async fn pull_by_digest(&self, image: &TestImage) -> Result<PullStats> {
+        let (client, name) = self.oci_client(image).await?;
         for manifest in &image.manifests {
-            self.manifest(image, manifest).await?;
+            let name = name.clone_with_digest(manifest.digest.to_string());
+            client
+                .pull_manifest_raw(&name, &self.credentials, &[ACCEPT])
+                .await?;
         }
+        // Without credentials, the first one would now request `/v2/` before each blob.
+        let (client, name) = self.oci_client(image).await?;
         let pulls: Vec<_> = stream::iter(&image.blobs)
-            .map(|blob| self.blob(image, blob))
+            .map(|blob| pull_blob(&client, &name, blob))
             .buffer_unordered(CONCURRENT_BLOBS)
             .try_collect()
             .await?;
@@ -205,110 +213,81 @@ impl TestClient {
             }))
     }
 
-    async fn manifest(&self, image: &TestImage, manifest: &TestBlob) -> Result<()> {
-        let path = format!("{}/manifests/{}", image.repository, manifest.digest);
-        let response = self.get(&path).await?;
-        ensure!(
-            response.status == 200,
-            "GET {path}: {}",
-            response.describe()
-        );
-        ensure!(
-            manifest.digest.matches(&response.body),
-            "{path}: wrong bytes"
-        );
-        let media_type = response.header("content-type")?;
-        ensure!(
-            media_type == manifest.media_type,
-            "{path} has type {media_type}"
-        );
-        Ok(())
-    }
-
     /// Downloads a blob of an image, and checks its length and digest. Continues an interrupted
     /// download, as runtimes do.
     pub async fn blob(&self, image: &TestImage, blob: &TestBlob) -> Result<PullStats> {
-        let path = format!("{}/blobs/{}", image.repository, blob.digest);
-        let mut download = BlobDownload {
-            hash: blob.digest.hasher(),
-            length: 0,
-        };
-        let mut cuts = 0;
-        loop {
-            let before = download.length;
-            match download.fetch(self, &path, blob.size).await {
-                Ok(()) => break,
-                Err(error)
-                    if cuts < RESUMES && error.is::<BodyCutError>() && download.length > before =>
-                {
-                    cuts += 1;
-                }
-                Err(error) => {
-                    let got = download.length;
-                    return Err(error.context(format!("GET {path}, {got} of {} bytes", blob.size)));
-                }
-            }
-        }
-        let digest = download.hash.finish();
-        if digest != blob.digest && cuts > 0 {
-            bail!("GET {path}: wrong digest after resuming {cuts} times");
-        }
-        ensure!(digest == blob.digest, "GET {path}: {WRONG_BYTES}");
-        Ok(PullStats {
-            bytes: download.length,
-            cuts,
-        })
+        let (client, name) = self.oci_client(image).await?;
+        pull_blob(&client, &name, blob).await
     }
-}
 
-/// The connection was interrupted during a body.
-#[derive(Debug)]
-struct BodyCutError(reqwest::Error);
-
-impl std::fmt::Display for BodyCutError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "cut: {:?}", self.0)
-    }
-}
-
-impl std::error::Error for BodyCutError {}
-
-struct BlobDownload {
-    hash: Hasher,
-    length: u64,
-}
-
-impl BlobDownload {
-    async fn fetch(&mut self, client: &TestClient, path: &str, size: u64) -> Result<()> {
-        let mut request = client.request(Method::GET, path);
-        if self.length > 0 {
-            request = request.header("range", format!("bytes={}-", self.length));
-        }
-        let mut response = request.send().await?;
-        let expected = if self.length > 0 { 206 } else { 200 };
-        let status = response.status().as_u16();
-        if status != expected {
-            bail!(
-                "status {status}: {}",
-                response.text().await.unwrap_or_default()
-            );
-        }
-        let announced = response.content_length();
-        let left = size - self.length;
-        ensure!(announced == Some(left), "length {announced:?}, not {left}");
-        while let Some(chunk) = response.chunk().await.map_err(BodyCutError)? {
-            self.hash.update(&chunk);
-            self.length += chunk.len() as u64;
-            // On a busy machine the next chunk is always ready, and the rest of the test shares this task.
-            tokio::task::yield_now().await;
-        }
-        ensure!(
-            self.length == size,
-            "the body ended without an error after only {} bytes",
-            self.length
+    async fn oci_client(&self, image: &TestImage) -> Result<(Client, Reference)> {
+        let client = Client::try_from(ClientConfig {
+            protocol: ClientProtocol::Http,
+            connect_timeout: Some(CONNECT_TIMEOUT),
+            // As in raw requests, so that a mirror records both as one pull.
+            user_agent: "",
+            // Never used; it turns off the environment's proxies.
+            https_proxy: Some("http://127.0.0.1:0".to_owned()),
+            ..ClientConfig::default()
+        })?;
+        let mirror = self.base.trim_start_matches("http://");
+        let mut name = Reference::with_tag(
+            self.registry.clone(),
+            image.repository.clone(),
+            image.tag.clone(),
         );
-        Ok(())
+        name.set_mirror_registry(mirror.to_owned());
+        if self.credentials != RegistryAuth::Anonymous {
+            client.store_auth_if_needed(mirror, &self.credentials).await;
+        }
+        if let RegistryAuth::Basic(user, password) = self.credentials.clone() {
+            let basic = RegistryTokenType::Basic(user, password);
+            client
+                .tokens
+                .insert(&name, RegistryOperation::Pull, basic)
+                .await;
+        }
+        Ok((client, name))
     }
+}
+
+async fn pull_blob(client: &Client, name: &Reference, blob: &TestBlob) -> Result<PullStats> {
+    let digest = &*blob.digest.to_string();
+    // The library verifies only a blob that comes in one response.
+    let mut hash = blob.digest.hasher();
+    let mut pulled = PullStats::default();
+    let mut body = client.pull_blob_stream(name, digest).await?;
+    let mut start = 0;
+    let length = body.content_length;
+    ensure!(length == Some(blob.size), "{digest} has length {length:?}");
+    while let Some(chunk) = body.next().await {
+        match chunk {
+            Ok(chunk) => {
+                hash.update(&chunk);
+                pulled.bytes += chunk.len() as u64;
+            }
+            Err(error) if error.get_ref().is_some_and(|it| it.is::<DigestError>()) => {
+                bail!("{digest}: {WRONG_BYTES}")
+            }
+            Err(_) if pulled.cuts < RESUMES && pulled.bytes > start => {
+                pulled.cuts += 1;
+                start = pulled.bytes;
+                let rest = client.pull_blob_stream_partial(name, digest, start, None);
+                body = match rest.await? {
+                    BlobResponse::Partial(it) if it.content_length == Some(blob.size - start) => it,
+                    _ => bail!("{digest}: the response is not the range from {start}"),
+                };
+            }
+            Err(error) => bail!("{digest} was cut after {pulled:?}: {error:?}"),
+        }
+        // On a busy machine the next chunk is always ready, and the rest of the test shares this task.
+        tokio::task::yield_now().await;
+    }
+    ensure!(
+        hash.finish() == blob.digest,
+        "{digest}: wrong digest after resuming: {pulled:?}"
+    );
+    Ok(pulled)
 }
 
 async fn read(request: reqwest::RequestBuilder) -> Result<HttpAnswer> {

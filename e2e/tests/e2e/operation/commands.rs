@@ -327,6 +327,9 @@ mod timed {
             let mut command = darner::command()?;
             command
                 .args(["demo", "--size", "16MiB"])
+                // A host without CA certificates, and with a proxy that cannot reach loopback.
+                .envs([("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "")])
+                .envs([("HTTP_PROXY", "http://127.0.0.1:0"), ("NO_PROXY", "")])
                 .env("TMPDIR", &temporary)
                 .env("HOME", &home);
             command.env_remove("XDG_STATE_HOME").current_dir(&home);
