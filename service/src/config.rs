@@ -2,23 +2,23 @@
 //! override earlier ones. All faults are reported together, each with its file and line, variable or
 //! flag.
 //!
-//! [`crate::settings`] describes what each setting means. This module does not print, log or exit.
+//! [`settings`] declares them. This module does not print, log or exit.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use crate::settings::Settings;
 
+mod declare;
 mod fault;
 mod layers;
 mod listeners;
 mod oidc;
 mod parse;
-mod pins;
 mod read;
 mod routes;
 mod rules;
-mod sections;
+pub mod settings;
 #[cfg(test)]
 mod tests;
 mod upstreams;
@@ -26,7 +26,7 @@ mod value;
 
 pub use fault::{ConfigError, SettingFault, SettingOrigin, StartFault};
 pub use listeners::listeners;
-pub use sections::MAX_REQUESTS;
+pub use settings::MAX_REQUESTS;
 pub use upstreams::{HUB, KNOWN, default_connections, is_given, known_url, of_unlisted};
 
 /// The command that the settings are for; some defaults and rules depend on it.
@@ -90,6 +90,34 @@ pub struct GivenSetting {
     pub setting: String,
     pub value: String,
     warning: Option<String>,
+}
+
+/// A key or a section, as the reference page shows it.
+#[derive(Debug)]
+pub struct DeclaredSetting {
+    pub name: &'static str,
+    pub kind: SettingKind,
+    /// In Markdown.
+    pub default: String,
+    pub description: &'static str,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SettingKind {
+    Address,
+    Boolean,
+    List,
+    Number,
+    Path,
+    Rate,
+    Size,
+    Table,
+    Text,
+    Time,
+    /// Begins `[name]`.
+    Section,
+    /// Begins `[[name]]`.
+    SectionList,
 }
 
 impl CheckedSettings {
@@ -181,20 +209,28 @@ pub fn check(
     sources: &Sources,
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
 ) -> Result<CheckedSettings, ConfigError> {
-    let reader = read::SettingsReader::new(sources.directory("HOME"));
+    let reader = read::SettingsReader::new(command, sources.clone());
     let table = layers::read(sources, &reader);
     // If a source does not parse, settings that seem to be missing may be in the unread part.
     let complete = reader.is_clean();
-    let settings = sections::read(command, sources, table, &reader);
+    let settings = Settings::read(&reader.top(table));
     if complete && let Some(settings) = &settings {
-        rules::check(command, settings, sources.file.as_deref(), &reader);
-        listeners::check(command, settings, sources.file.as_deref(), &reader);
+        rules::check(command, settings, &reader);
+        listeners::check(command, settings, &reader);
         let mut faults = start(settings);
         // `start` tried the default of a setting that is wrong, so its result says nothing about it.
         faults.retain(|fault| !reader.is_bad(fault.setting));
         for fault in faults {
-            reader.fault_of(fault.setting, sources.file.as_deref(), fault.message);
+            reader.fault_of(fault.setting, fault.message);
         }
     }
-    reader.finish(settings)
+    let (settings, given) = reader.finish(settings)?;
+    Ok(CheckedSettings { settings, given })
+}
+
+/// The keys outside any section, and then each section followed by its keys.
+pub fn declared() -> Vec<DeclaredSetting> {
+    let reader = read::SettingsReader::new(ProcessCommand::Mirror, Sources::default());
+    Settings::read(&reader.top(value::SettingsTable::new()));
+    reader.declared.into_inner()
 }

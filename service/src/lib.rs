@@ -25,7 +25,6 @@ pub mod postgres_url;
 pub mod printable;
 pub mod replace;
 pub mod secret;
-pub mod settings;
 pub mod shutdown;
 pub mod telemetry;
 pub mod text_file;
@@ -35,3 +34,5 @@ pub mod trust;
 pub mod unpacker;
 pub mod values;
 pub mod version;
+
+pub use config::settings;

@@ -32,7 +32,7 @@ pub struct Reading<T> {
 }
 
 impl<T> Reading<T> {
-    fn new(given: &str, value: T, shown: String) -> Self {
+    pub(crate) fn new(given: &str, value: T, shown: String) -> Self {
         Self {
             value,
             shown,

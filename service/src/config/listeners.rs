@@ -1,7 +1,6 @@
 //! The listeners of a process, and a check that no two of them use the same port.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 
 use super::ProcessCommand;
 use super::read::{SettingsReader, title};
@@ -40,12 +39,7 @@ pub fn listeners(command: ProcessCommand, settings: &Settings) -> Vec<(&'static 
 }
 
 /// Notes a fault for each listener whose port another one uses.
-pub(super) fn check(
-    command: ProcessCommand,
-    settings: &Settings,
-    file: Option<&Path>,
-    reader: &SettingsReader,
-) {
+pub(super) fn check(command: ProcessCommand, settings: &Settings, reader: &SettingsReader) {
     let mut listeners = listeners(command, settings);
     listeners.retain(|(setting, _)| !reader.is_bad(setting));
     for (index, (setting, address)) in listeners.iter().enumerate() {
@@ -62,7 +56,7 @@ pub(super) fn check(
         let other = title(other);
         let message =
             format!("{wanted} is taken by {other}, {taken}: set one of them to another port");
-        reader.fault_of(wrong, file, message);
+        reader.fault_of(wrong, message);
     }
 }
 

@@ -1,61 +1,58 @@
 //! `[oidc]`: login with OpenID Connect.
 
-use std::path::Path;
-
 use url::Url;
 
+use super::SettingKind::{List, Path, Text};
+use super::declare::settings;
 use super::parse;
-use super::read::{Section, SettingsReader};
+use super::read::Section;
 use super::value::SettingItem;
-use crate::settings::OidcSettings;
+use crate::secret::Secret;
 
 /// The most groups or scopes in one setting.
 const MAX_NAMES: usize = 64;
 /// The longest name, in bytes.
 const MAX_NAME: usize = 256;
 
-/// `None` if login with OpenID Connect is not set up.
-pub(super) fn read(
-    mut section: Section<'_>,
-    file: Option<&Path>,
-    reader: &SettingsReader,
-) -> Option<OidcSettings> {
-    let issuer = section.read("issuer", issuer);
-    let client_id = section.read("client_id", name);
-    let client_secret = section.read("client_secret_file", parse::secret);
-    let public_url = section.read("public_url", public_url);
-    let scopes = section.read("scopes", names);
-    let name_claim = section.read("name_claim", name);
-    let groups_claim = section.read("groups_claim", name);
-    let admin_groups = section.read("admin_groups", names).unwrap_or_default();
-    let operator_groups = section.read("operator_groups", names).unwrap_or_default();
-    let viewer_groups = section.read("viewer_groups", names).unwrap_or_default();
-    section.close();
-    let need = |key: &'static str, is_set: bool| {
-        let setting = format!("oidc.{key}");
-        if !is_set && !reader.is_bad(&setting) {
-            let message = "must be set: issuer, client_id and public_url go together".to_owned();
-            reader.fault_of(&setting, file, message);
-        }
-    };
-    if issuer.is_some() || client_id.is_some() || public_url.is_some() {
-        need("issuer", issuer.is_some());
-        need("client_id", client_id.is_some());
-        need("public_url", public_url.is_some());
+settings! {
+    /// `[oidc]`
+    struct OidcSettings {
+        /// The provider, exactly as in `iss` of its tokens. Default: required.
+        issuer: String = value(Text, issuer).part(),
+        /// Client id of this manager at the provider. Default: required.
+        client_id: String = value(Text, name).part(),
+        /// File with the client secret, if the provider has issued one.
+        client_secret as client_secret_file: Option<Secret> = value(Path, parse::secret).optional(),
+        /// Address of the console for browsers, such as `https://darner.example`. Allow `/oidc/callback` there at the
+        /// provider. Default: required.
+        public_url: String = value(Text, public_url).part(),
+        /// Scopes to request; some providers need another one for groups.
+        scopes: Vec<String> = value(List, names).or(r#"["openid", "profile", "email"]"#),
+        /// Claim with the name of the account.
+        name_claim: String = value(Text, name).or("preferred_username"),
+        /// Claim with the list of groups.
+        groups_claim: String = value(Text, name).or("groups"),
+        /// Groups whose members are administrators.
+        admin_groups: Vec<String> = value(List, names).or_empty(),
+        /// Groups whose members are operators.
+        operator_groups: Vec<String> = value(List, names).or_empty(),
+        /// Groups whose members are viewers; `*` for all users of the provider.
+        viewer_groups: Vec<String> = value(List, names).or_empty(),
     }
-    let scopes = scopes.unwrap_or_else(|| ["openid", "profile", "email"].map(str::to_owned).into());
-    Some(OidcSettings {
-        issuer: issuer?,
-        client_id: client_id?,
-        client_secret,
-        public_url: public_url?,
-        scopes,
-        name_claim: name_claim.unwrap_or_else(|| "preferred_username".to_owned()),
-        groups_claim: groups_claim.unwrap_or_else(|| "groups".to_owned()),
-        admin_groups,
-        operator_groups,
-        viewer_groups,
-    })
+}
+
+/// `None` if login with OpenID Connect is not set up.
+pub(super) fn read(section: &Section<'_>) -> Option<OidcSettings> {
+    let settings = OidcSettings::read(section);
+    let reader = section.reader;
+    let required = ["oidc.issuer", "oidc.client_id", "oidc.public_url"];
+    if required.iter().any(|setting| reader.is_valid(setting)) {
+        for setting in required.iter().filter(|setting| !reader.is_given(setting)) {
+            let message = "must be set: issuer, client_id and public_url go together";
+            reader.fault_of(setting, message.to_owned());
+        }
+    }
+    settings
 }
 
 /// Kept as written, because it is compared with `iss` letter by letter.

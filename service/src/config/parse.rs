@@ -20,7 +20,6 @@ use super::value::{SettingItem, SettingValue};
 use crate::kubernetes::KubernetesAccount;
 use crate::secret::Secret;
 use crate::secret::is_key;
-use crate::settings::LogFormat;
 use crate::text_file;
 use crate::values::{self, Reading, YEAR};
 
@@ -37,6 +36,14 @@ pub(super) fn text(item: &SettingItem) -> Result<&str, String> {
         SettingValue::Raw(text) | SettingValue::Text(text) => Ok(text),
         _ => Err(format!("is {}, not a string", item.kind())),
     }
+}
+
+pub(super) fn string(item: &SettingItem) -> Result<String, String> {
+    text(item).map(str::to_owned)
+}
+
+pub(super) fn strings(item: &SettingItem) -> Result<Vec<String>, String> {
+    Ok(words(item)?.into_iter().map(str::to_owned).collect())
 }
 
 pub(super) fn boolean(item: &SettingItem) -> Result<bool, String> {
@@ -425,6 +432,18 @@ pub(super) fn mirror_role(item: &SettingItem) -> Result<Role, String> {
 
 pub(super) fn log_filter(item: &SettingItem) -> Result<Reading<String>, String> {
     values::log_filter(text(item)?)
+}
+
+/// `[log] format`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum LogFormat {
+    /// For people when standard error is a terminal, else JSON.
+    #[default]
+    Auto,
+    /// Lines for people.
+    Human,
+    /// One JSON object on each line.
+    Json,
 }
 
 pub(super) fn log_format(item: &SettingItem) -> Result<LogFormat, String> {

@@ -1,16 +1,13 @@
 //! Reads settings from tables and collects faults. Every key that is read is a known setting; keys that
 //! remain unread are reported with a suggestion.
 
-use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
 use super::fault::{ConfigError, SettingFault, SettingOrigin};
 use super::parse::expand_home;
 use super::value::{SettingItem, SettingValue, SettingsTable};
-use super::{CheckedSettings, GivenSetting};
-use crate::settings::Settings;
+use super::{DeclaredSetting, GivenSetting, ProcessCommand, Sources};
 use crate::values::Reading;
 
 /// The least similarity (0 to 1) for suggesting a key.
@@ -19,8 +16,11 @@ const MIN_SIMILARITY: f64 = 0.8;
 const MAX_TYPOS: usize = 2;
 
 /// What has been found while reading the settings.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SettingsReader {
+    pub(super) command: ProcessCommand,
+    pub(super) sources: Sources,
+    pub(super) declared: RefCell<Vec<DeclaredSetting>>,
     faults: RefCell<BTreeSet<SettingFault>>,
     given: RefCell<Vec<GivenSetting>>,
     /// Settings with a fault, such as `registry.listen`.
@@ -35,25 +35,33 @@ pub(super) struct SettingsReader {
     broken: RefCell<BTreeSet<SettingOrigin>>,
     /// Whether all sources have been parsed.
     parsed: Cell<bool>,
-    /// The home directory, for `~` in paths; `None` for a service without one.
-    home: Option<PathBuf>,
 }
 
-/// A table of settings that are being read.
+/// A table of settings that are being read. Dropping it notes the keys that were not read.
 #[derive(Debug)]
 pub(super) struct Section<'a> {
     /// Such as `registry`; empty for keys outside any section.
     name: &'static str,
-    pub(super) origin: SettingOrigin,
+    origin: SettingOrigin,
     table: SettingsTable,
-    reader: &'a SettingsReader,
+    taken: RefCell<BTreeSet<&'static str>>,
+    pub(super) reader: &'a SettingsReader,
 }
 
 impl SettingsReader {
-    pub(super) fn new(home: Option<PathBuf>) -> Self {
+    pub(super) fn new(command: ProcessCommand, sources: Sources) -> Self {
         Self {
-            home,
-            ..Self::default()
+            command,
+            sources,
+            declared: RefCell::default(),
+            faults: RefCell::default(),
+            given: RefCell::default(),
+            bad: RefCell::default(),
+            known: RefCell::default(),
+            origins: RefCell::default(),
+            unread: RefCell::default(),
+            broken: RefCell::default(),
+            parsed: Cell::new(false),
         }
     }
 
@@ -73,9 +81,9 @@ impl SettingsReader {
     }
 
     /// Notes a fault at the place where `setting` was given, or else in the file as a whole.
-    pub(super) fn fault_of(&self, setting: &str, file: Option<&Path>, message: String) {
+    pub(super) fn fault_of(&self, setting: &str, message: String) {
         let given = self.origins.borrow().get(setting).cloned();
-        let origin = given.unwrap_or_else(|| match file {
+        let origin = given.unwrap_or_else(|| match &self.sources.file {
             Some(path) => SettingOrigin::File {
                 path: path.to_owned(),
                 line: None,
@@ -93,6 +101,10 @@ impl SettingsReader {
         self.origins.borrow().contains_key(setting)
     }
 
+    pub(super) fn is_valid(&self, setting: &str) -> bool {
+        self.is_given(setting) && !self.is_bad(setting)
+    }
+
     /// Whether there is a fault in the setting, or in any setting of the section.
     pub(super) fn is_bad(&self, setting: &str) -> bool {
         let within = |name: &String| {
@@ -106,29 +118,17 @@ impl SettingsReader {
     /// settings.
     pub(super) fn top(&self, table: SettingsTable) -> Section<'_> {
         self.parsed.set(true);
-        Section {
-            name: "",
-            origin: SettingOrigin::Default,
-            table,
-            reader: self,
-        }
+        Section::new("", SettingOrigin::Default, table, self)
     }
 
     /// Reads `item` as a table of settings.
-    pub(super) fn section(&self, name: &'static str, item: SettingItem) -> Option<Section<'_>> {
+    fn section(&self, name: &'static str, item: SettingItem) -> Option<Section<'_>> {
         let origin = item.origin.clone();
         let wrong = match item.expanded() {
             Ok(SettingItem {
                 value: SettingValue::Table(table),
                 origin,
-            }) => {
-                return Some(Section {
-                    name,
-                    origin,
-                    table,
-                    reader: self,
-                });
-            }
+            }) => return Some(Section::new(name, origin, table, self)),
             Ok(item) => format!("is {}, not a table of settings", item.kind()),
             Err(wrong) => wrong,
         };
@@ -137,16 +137,16 @@ impl SettingsReader {
     }
 
     /// Returns `settings` if there are no faults.
-    pub(super) fn finish(self, settings: Option<Settings>) -> Result<CheckedSettings, ConfigError> {
+    pub(super) fn finish<T>(
+        self,
+        settings: Option<T>,
+    ) -> Result<(T, Vec<GivenSetting>), ConfigError> {
         for (section, key, origin) in self.unread.take() {
             self.unknown(&section, &key, &origin);
         }
         let faults: Vec<_> = self.faults.into_inner().into_iter().collect();
         match settings {
-            Some(settings) if faults.is_empty() => Ok(CheckedSettings {
-                settings,
-                given: self.given.into_inner(),
-            }),
+            Some(settings) if faults.is_empty() => Ok((settings, self.given.into_inner())),
             _ => Err(ConfigError { faults }),
         }
     }
@@ -206,94 +206,121 @@ impl SettingsReader {
 }
 
 impl<'a> Section<'a> {
-    /// A section that was not given. It is read all the same, so that its keys are known.
-    pub(super) fn absent(name: &'static str, reader: &'a SettingsReader) -> Self {
+    fn new(
+        name: &'static str,
+        origin: SettingOrigin,
+        table: SettingsTable,
+        reader: &'a SettingsReader,
+    ) -> Self {
         Self {
             name,
-            origin: SettingOrigin::Default,
-            table: SettingsTable::new(),
+            origin,
+            table,
+            taken: RefCell::default(),
             reader,
         }
     }
 
-    /// Takes `key` without parsing its value.
-    pub(super) fn take(&mut self, key: &'static str) -> Option<SettingItem> {
-        let name = joined(self.name, key);
-        let item = self.table.remove(key);
-        if let Some(item) = &item {
-            let mut origins = self.reader.origins.borrow_mut();
-            origins.insert(name.clone(), item.origin.clone());
+    /// A section that was not given. It is read all the same, so that its keys are known.
+    pub(super) fn absent(name: &'static str, reader: &'a SettingsReader) -> Self {
+        Self::new(name, SettingOrigin::Default, SettingsTable::new(), reader)
+    }
+
+    pub(super) fn declare(&self, setting: DeclaredSetting) {
+        let name = joined(self.name, setting.name);
+        if self.reader.known.borrow_mut().insert(name) {
+            self.reader.declared.borrow_mut().push(setting);
         }
-        self.reader.known.borrow_mut().insert(name);
-        item
     }
 
-    /// Takes and parses `key`; notes a fault if that fails.
-    pub(super) fn read<T: 'static>(
-        &mut self,
-        key: &'static str,
-        parse: impl FnOnce(&SettingItem) -> Result<T, String>,
-    ) -> Option<T> {
-        let (value, item) = self.parse(key, parse)?;
-        let shown = match (&value as &dyn Any).downcast_ref::<PathBuf>() {
-            Some(resolved) => resolved.display().to_string(),
-            None => item.shown(),
-        };
-        self.note(key, item.origin, shown, None);
-        Some(value)
+    pub(super) fn get(&self, key: &str) -> Option<&SettingItem> {
+        self.table.get(key)
     }
 
-    /// As [`Self::read`], for the types of [`crate::values`].
-    pub(super) fn read_typed<T>(
-        &mut self,
+    /// Notes a fault of `key` at the beginning of the section.
+    pub(super) fn fault(&self, key: &str, message: &str) {
+        let name = joined(self.name, key);
+        self.reader.fault(&self.origin, &name, message.to_owned());
+    }
+
+    pub(super) fn require(&self, key: &str) {
+        if self.get(key).is_none() && self.origin != SettingOrigin::Default {
+            self.fault(key, "is missing");
+        }
+    }
+
+    /// Marks `key` as read.
+    fn take(&self, key: &'static str) -> Option<SettingItem> {
+        let item = self.get(key)?.clone();
+        self.taken.borrow_mut().insert(key);
+        let mut origins = self.reader.origins.borrow_mut();
+        origins.insert(joined(self.name, key), item.origin.clone());
+        Some(item)
+    }
+
+    /// Parses `key`; notes a fault if that fails.
+    pub(super) fn read<T>(
+        &self,
         key: &'static str,
         parse: impl FnOnce(&SettingItem) -> Result<Reading<T>, String>,
     ) -> Option<T> {
-        let (reading, item) = self.parse(key, parse)?;
-        self.note(key, item.origin, reading.shown, reading.warning);
+        let is_first_read = !self.taken.borrow().contains(key);
+        let item = self.take(key)?;
+        let name = joined(self.name, key);
+        let origin = item.origin.clone();
+        let home = self.reader.sources.directory("HOME");
+        let reading = item
+            .expanded()
+            .and_then(|item| parse(&expand_home(item, home.as_deref())))
+            .map_err(|message| self.reader.fault(&origin, &name, message))
+            .ok()?;
+        if is_first_read {
+            self.reader.given.borrow_mut().push(GivenSetting {
+                origin,
+                setting: title(&name),
+                value: reading.shown,
+                warning: reading.warning,
+            });
+        }
         Some(reading.value)
     }
 
-    fn note(&self, key: &str, origin: SettingOrigin, value: String, warning: Option<String>) {
-        self.reader.given.borrow_mut().push(GivenSetting {
-            origin,
-            setting: title(&joined(self.name, key)),
-            value,
-            warning,
-        });
-    }
-
-    fn parse<T>(
-        &mut self,
-        key: &'static str,
-        parse: impl FnOnce(&SettingItem) -> Result<T, String>,
-    ) -> Option<(T, SettingItem)> {
-        let item = self.take(key)?;
-        let origin = item.origin.clone();
-        let item = item.expanded();
-        let item = item.map(|item| expand_home(item, self.reader.home.as_deref()));
-        match item.and_then(|item| Ok((parse(&item)?, item))) {
-            Ok(value) => Some(value),
-            Err(message) => {
-                let name = joined(self.name, key);
-                self.reader.fault(&origin, &name, message);
-                None
-            }
-        }
-    }
-
-    pub(super) fn section(&mut self, name: &'static str) -> Section<'a> {
+    pub(super) fn section(&self, name: &'static str) -> Section<'a> {
         let given = self.take(name);
         let section = given.and_then(|item| self.reader.section(name, item));
         section.unwrap_or_else(|| Section::absent(name, self.reader))
     }
 
-    /// Notes the keys that were not read.
-    pub(super) fn close(self) {
-        let name = self.name.to_owned();
-        let rest = self.table.into_iter();
-        let rest = rest.map(|(key, item)| (name.clone(), key, item.origin));
-        self.reader.unread.borrow_mut().extend(rest);
+    /// The tables of a list such as `[[upstream]]`. More than `max` are a fault.
+    pub(super) fn sections(&self, name: &'static str, max: usize) -> Vec<Section<'a>> {
+        let Some(item) = self.take(name) else {
+            return Vec::new();
+        };
+        let items = item.expanded().and_then(|item| match item.value {
+            SettingValue::List(items) => Ok(items),
+            SettingValue::Table(_) => Err(format!(
+                "is a list: write [[{name}]], with two brackets, for each"
+            )),
+            _ => Err(format!("is {}, not a list of tables", item.kind())),
+        });
+        let fault = |message| self.reader.fault_of(name, message);
+        let items = items.map_err(fault).unwrap_or_default();
+        if items.len() > max {
+            fault(format!("are more than {max}"));
+        }
+        let section = |item| self.reader.section(name, item);
+        items.into_iter().filter_map(section).collect()
+    }
+}
+
+impl Drop for Section<'_> {
+    fn drop(&mut self) {
+        let mut unread = self.reader.unread.borrow_mut();
+        for (key, item) in std::mem::take(&mut self.table) {
+            if !self.taken.get_mut().contains(key.as_str()) {
+                unread.push((self.name.to_owned(), key, item.origin));
+            }
+        }
     }
 }
 

@@ -4,67 +4,56 @@ use std::path::PathBuf;
 
 use url::Host;
 
-use super::fault::SettingOrigin;
+use super::SettingKind::{List, Path, Text};
+use super::declare::settings;
 use super::parse;
-use super::read::{Section, SettingsReader};
-use super::upstreams::{authorities, list};
+use super::upstreams::authorities;
 use super::value::{SettingItem, SettingValue};
-use crate::settings::{RouteHost, RouteSettings, RouteTo};
 
 /// Every request is compared with all of them.
-const MAX_ROUTES: usize = 256;
+pub(super) const MAX_ROUTES: usize = 256;
 const MAX_IGNORED: usize = 64;
 
-pub(super) fn read(item: Option<SettingItem>, reader: &SettingsReader) -> Vec<RouteSettings> {
-    let origin = item.as_ref().map(|item| item.origin.clone());
-    let given = item
-        .map(|item| list("route", item, reader))
-        .unwrap_or_default();
-    if given.is_empty() {
-        // Makes its keys known, for suggestions.
-        route(Section::absent("route", reader), reader);
+settings! {
+    /// `[[route]]`
+    #[derive(PartialEq, Eq)]
+    struct RouteSettings {
+        /// Host as written in the URL: `files.example.com`, `*.example.com` for the hosts below it, an IP address, or
+        /// `*`. With `:port` this port, else 80 and 443.
+        host: RouteHost = value(Text, host).required(),
+        /// Path of the URL; `*` matches anything.
+        path: String = value(Text, path).or("*"),
+        /// `swarm`: read once for the whole cluster. `straight`: forwarded to the host, not shared. `refuse`: refused.
+        to: RouteTo = value(Text, to).required(),
+        /// Query parameters that do not identify the file, such as a signature; `*` at the end matches anything. URLs
+        /// that differ only in them are the same file. The host must still accept each client's own URL. Default: the
+        /// signatures of well-known storage services.
+        ignore_query: Vec<String> = value(List, names).or_empty(),
+        /// The host may be in a private network or on this machine.
+        private: bool = boolean().or(false),
+        /// File with the certificate authorities to trust instead of the system's (PEM).
+        ca_file: Option<PathBuf> = value(Path, authorities).optional(),
     }
-    if let (Some(origin), true) = (origin, given.len() > MAX_ROUTES) {
-        reader.fault(&origin, "route", format!("are more than {MAX_ROUTES}"));
-    }
-    let sections = given
-        .into_iter()
-        .filter_map(|item| reader.section("route", item));
-    sections
-        .filter_map(|section| route(section, reader))
-        .collect()
 }
 
-fn route(mut section: Section<'_>, reader: &SettingsReader) -> Option<RouteSettings> {
-    let origin = section.origin.clone();
-    let (mut has_host, mut has_to) = (false, false);
-    let host = section.read("host", |item| {
-        has_host = true;
-        host(item)
-    });
-    let path = section.read("path", path);
-    let to = section.read("to", |item| {
-        has_to = true;
-        to(item)
-    });
-    let ignore_query = section.read("ignore_query", names);
-    let private = section.read("private", parse::boolean);
-    let ca_file = section.read("ca_file", authorities);
-    section.close();
-    for (setting, given) in [("route.host", has_host), ("route.to", has_to)] {
-        if !given && origin != SettingOrigin::Default {
-            reader.fault(&origin, setting, "is missing".to_owned());
-        }
-    }
-    let ca_file: Option<PathBuf> = ca_file;
-    Some(RouteSettings {
-        host: host?,
-        path: path.unwrap_or_else(|| "*".to_owned()),
-        to: to?,
-        ignore_query: ignore_query.unwrap_or_default(),
-        private: private.unwrap_or(false),
-        ca_file,
-    })
+/// The hosts that a route is about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteHost {
+    /// As it stands in a URL; with `*.` in front, or `*` alone.
+    pub name: String,
+    /// At this port only.
+    pub port: Option<u16>,
+}
+
+/// `[[route]] to`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouteTo {
+    /// Read once for the whole cluster.
+    Swarm,
+    /// Passed on.
+    Straight,
+    /// Refused.
+    Refuse,
 }
 
 fn host(item: &SettingItem) -> Result<RouteHost, String> {

@@ -1,22 +1,23 @@
 //! `[[upstream]]`: the registries that content comes from, and the built-in ones.
 
-use std::path::{Path, PathBuf};
+use std::path::{self, PathBuf};
+use std::time::Duration;
 
 use darner_proto::hub::{REGISTRY, SCHEME};
 use darner_proto::id::Role;
-use darner_proto::name::RepositoryName;
+use darner_proto::name::{RegistryName, RepositoryName};
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::{MAX_CONNECTIONS, MAX_MIRRORS};
 use url::Url;
 
+use super::SettingKind::{Boolean, List, Path, Text};
 use super::Sources;
-use super::fault::SettingOrigin;
+use super::declare::{SettingKey, defaults, settings};
 use super::parse;
-use super::read::{Section, SettingsReader};
-use super::value::{SettingItem, SettingValue};
+use super::read::Section;
+use super::value::SettingItem;
 use crate::cloud::{self, CloudRegistry, CloudVariables};
 use crate::pem;
-use crate::settings::{Credentials, UpstreamSettings};
 
 /// The built-in registries: name and URL. The host of Docker Hub differs from its name.
 pub const KNOWN: [(&str, &str); 9] = [
@@ -46,47 +47,158 @@ const NAME_IN_FULL: &str =
 const MIRROR_CONNECTIONS: u32 = 64;
 /// A seed reads for all nodes.
 const SEED_CONNECTIONS: u32 = 128;
+/// The hub's clients name a branch in the request for each file, and the hub limits such requests.
+const HUB_TAG_TTL: Duration = Duration::from_secs(60);
 
-/// The configured registries, then the other built-in ones.
-pub(super) fn read(
-    item: Option<SettingItem>,
-    role: Role,
-    sources: &Sources,
-    reader: &SettingsReader,
-) -> Vec<UpstreamSettings> {
-    let mut upstreams: Vec<UpstreamSettings> = Vec::new();
-    let given = item
-        .map(|item| list("upstream", item, reader))
-        .unwrap_or_default();
-    if given.is_empty() {
-        // Makes its keys known, for suggestions.
-        upstream(Section::absent("upstream", reader), role, sources, reader);
+settings! {
+    /// `[[upstream]]`
+    #[derive(PartialEq, Eq)]
+    struct UpstreamSettings(role: Role, sources: &Sources) {
+        /// Name of the registry as clients write it, such as `docker.io`. `*` stands for one label, at the beginning
+        /// for one or more: `*.dkr.ecr.us-east-1.amazonaws.com`. At least two labels follow the last `*`. The entry
+        /// then applies to each matching registry without a more specific entry, at `https://` and its own name. `*`
+        /// alone stands for every registry that clients name.
+        name: RegistryPattern = value(Text, parse::named).required(),
+        // Valid, and without a trailing slash.
+        /// Address of the registry: `https://host[:port][/prefix]`, or `http://`. `/v2/` is added to the path unless
+        /// the path contains it, as in `https://harbor.example/v2/hubproxy`. Not for a name with `*`. Default: that of
+        /// a built-in registry; required for others.
+        url: String = value(Text, parse::registry_url)
+            .refused_if(is_pattern(&name), NOT_FOR_PATTERNS)
+            .or_else(|section| default_url(section, &name)),
+        /// For a name with `*`: its registries may be in private networks. A registry that is named in full always may.
+        /// Default: only those of ECR, Artifact Registry and ACR may.
+        private: Option<bool> = boolean().refused_if(!is_pattern(&name), ONLY_FOR_PATTERNS).optional(),
+        /// Other registries with the same content, tried in this order before `url`; at most four. One that fails is
+        /// skipped for a while. Clients' credentials are never sent to them.
+        mirrors: Vec<String> = value(List, mirrors).refused_if(is_pattern(&name), NOT_FOR_PATTERNS).or_empty(),
+        /// Address of the registry's token service if that is on another host, such as `https://gitlab.example`. The
+        /// mirror's own credentials are sent there too. Public images and clients' logins need no such setting.
+        /// Default: that of a built-in registry.
+        token_service: Option<String> = value(Text, parse::registry_url).optional(),
+        /// File with the certificate authorities to trust instead of the system's (PEM).
+        ca_file: Option<PathBuf> = value(Path, authorities).optional(),
+        /// Client certificate for this registry (PEM); needs `client_key_file`. No other host gets it.
+        client_cert_file: Option<PathBuf> = value(Path, client_certificate).needs("client_key_file").optional(),
+        /// Key of `client_cert_file` (PEM).
+        client_key_file: Option<PathBuf> = value(Path, |item| client_key(item, client_cert_file.clone().flatten()))
+            .needs("client_cert_file")
+            .optional(),
+        /// For reading public content; they never replace a client's own right to read.
+        credentials: Option<Credentials> = group(Credentials::read),
+        /// File with credentials by host, as Docker's `config.json` or Kubernetes' `.dockerconfigjson`; it may name
+        /// credential helpers. Read again whenever credentials are needed.
+        credentials_file: Option<PathBuf> = value(Path, existing).optional(),
+        /// Program that returns credentials, without `docker-credential-` in front, such as `ecr-login`.
+        credential_helper: Option<String> = value(Text, helper).optional(),
+        /// Takes credentials for ECR, Artifact Registry or ACR from the identity of this pod or machine in its cloud.
+        /// Not for a name with `*`.
+        cloud_identity: Option<CloudVariables> = value(Boolean, |item| cloud_identity(item, &name, sources)).or(false),
+        /// Private repositories that every client of this node may read, with the credentials of this entry, such as
+        /// `["team/app", "shared/*"]`; `*` stands for any text. For `huggingface.co` they are models, such as
+        /// `team/model`, and `datasets/team/data`. Not for a name with `*`.
+        open_repositories: Vec<String> = value(List, |item| repository_patterns(item, &name))
+            .refused_if(is_pattern(&name), NAME_IN_FULL)
+            .or_empty(),
+        /// Private content of this registry stays on the node that read it, so every node reads it from the registry.
+        keep_private_on_node: bool = boolean().or(false),
+        /// Has no effect: no credential of a client leaves its node.
+        seeds_see_passwords: bool = boolean().or(false),
+        /// How long the registry's answer for a tag is cached. With `"0s"` a pull sees every push that has ended before
+        /// it. That a tag does not exist is never cached. Default: `"0s"`; for `huggingface.co` `"60s"`.
+        tag_ttl: Duration = time(parse::duration).or_else(|_| name.as_ref().map(default_tag_ttl)),
+        /// How long a tag is served, with a `Warning` header, while the registry is unreachable; at most a year. Public
+        /// content is served by digest as long, and for at least a day.
+        tag_stale: Duration = time(parse::duration).or("24h"),
+        /// How long public content is served, with a `Warning` header, after the registry last had it; at most a year.
+        /// Only content that the cluster holds. Not for registries that answer 404 for private content.
+        keep_removed: Duration = time(parse::long_duration).or("0s"),
+        /// The registry always has public content, and shows every account the same public images. So one anonymous
+        /// check of a tag stands for all clients. If the registry refuses all anonymous requests, it counts as
+        /// unreachable, and public images do not become private. Default: `false`; for `docker.io` `true`.
+        public_registry: bool = boolean().or_else(|_| name.as_ref().map(is_public_registry)),
+        /// The most connections to this registry and its storage at once. Large layers get five eighths of them, and
+        /// use several only if that is faster. Default: `64`; for a seed `128`.
+        max_connections: usize = number(1..=MAX_CONNECTIONS).or_else(|_| Some(default_connections(role))),
+        /// The registry is unreachable if none of its addresses accepts a TCP connection within this time. The name
+        /// look-up and TLS have time of their own.
+        connect_timeout: Duration = time(parse::nonzero_duration).or("3s"),
     }
-    for item in given {
-        let origin = item.origin.clone();
-        let section = reader.section("upstream", item);
-        let Some(new) = section.and_then(|section| upstream(section, role, sources, reader)) else {
-            continue;
-        };
-        refuse_credentials_for_all(&new, &origin, reader);
-        check_cloud_identity(&new, &origin, reader);
-        check_open_repositories(&new, &origin, reader);
-        if upstreams.iter().any(|other| other.name == new.name) {
-            let message = format!("{} is listed before already", new.name.as_str());
-            reader.fault(&origin, "upstream.name", message);
-        } else {
-            upstreams.push(new);
+
+    /// A user name and password for an upstream.
+    #[derive(PartialEq, Eq)]
+    struct Credentials {
+        /// User name for this registry; needs `password_file`.
+        username: String = value(Text, username).needs("password_file").part(),
+        /// File with the password; white space at its end is ignored. Read again whenever the password is needed.
+        password_file: PathBuf = value(Path, secret).needs("username").part(),
+    }
+}
+
+impl UpstreamSettings {
+    /// A registry with nothing set but where it is and how many connections it is sent.
+    pub fn new(name: RegistryPattern, url: impl Into<String>, max_connections: usize) -> Self {
+        Self {
+            public_registry: is_public_registry(&name),
+            tag_ttl: default_tag_ttl(&name),
+            name,
+            url: url.into(),
+            max_connections,
+            ..defaults(&[("name", "*")], |section| {
+                Self::read(section, Role::Mirror, &section.reader.sources)
+            })
         }
     }
+
+    /// Whether the operator has given it a source of credentials.
+    pub fn has_credentials(&self) -> bool {
+        self.credentials.is_some()
+            || self.credentials_file.is_some()
+            || self.credential_helper.is_some()
+            || self.cloud_identity.is_some()
+    }
+
+    /// The same for one of the registries that it is for.
+    #[must_use]
+    pub fn of(&self, registry: &RegistryName) -> Self {
+        Self {
+            name: registry.clone().into(),
+            url: match self.name.single_registry() {
+                Some(_) => self.url.clone(),
+                None => self.url.replace('*', registry.as_str()),
+            },
+            ..self.clone()
+        }
+    }
+}
+
+/// The configured registries, then the other built-in ones.
+pub(super) fn read(key: SettingKey<'_>, role: Role) -> Option<Vec<UpstreamSettings>> {
+    let mut names = Vec::new();
+    let mut upstreams = key.sections(usize::MAX, |section| {
+        let new = UpstreamSettings::read(section, role, &section.reader.sources)?;
+        refuse_credentials_for_all(&new, section);
+        check_cloud_identity(&new, section);
+        check_open_repositories(&new, section);
+        if names.contains(&new.name) {
+            section.fault(
+                "name",
+                &format!("{} is listed before already", new.name.as_str()),
+            );
+            return None;
+        }
+        names.push(new.name.clone());
+        Some(new)
+    })?;
     for (name, url) in KNOWN.into_iter().chain([HUB]) {
         let Ok(name) = name.parse::<RegistryPattern>() else {
             continue;
         };
-        if !upstreams.iter().any(|other| other.name == name) {
+        if !names.contains(&name) {
             upstreams.push(UpstreamSettings::new(name, url, default_connections(role)));
         }
     }
-    upstreams
+    Some(upstreams)
 }
 
 /// The settings for registries that no entry covers.
@@ -126,148 +238,58 @@ pub fn default_connections(role: Role) -> usize {
     connections as usize
 }
 
-/// The tables of a list such as `[[upstream]]`.
-pub(super) fn list(name: &str, item: SettingItem, reader: &SettingsReader) -> Vec<SettingItem> {
-    let origin = item.origin.clone();
-    let message = match item.expanded() {
-        Ok(SettingItem {
-            value: SettingValue::List(items),
-            ..
-        }) => return items,
-        Ok(SettingItem {
-            value: SettingValue::Table(_),
-            ..
-        }) => format!("is a list: write [[{name}]], with two brackets, for each"),
-        Ok(item) => format!("is {}, not a list of tables", item.kind()),
-        Err(message) => message,
-    };
-    reader.fault(&origin, name, message);
-    Vec::new()
+/// Whether the registry is known to always have public repositories.
+fn is_public_registry(name: &RegistryPattern) -> bool {
+    name.as_str() == "docker.io"
 }
 
-/// `None` if it has no usable name or URL, which is noted as a fault.
-fn upstream(
-    mut section: Section<'_>,
-    role: Role,
+fn default_tag_ttl(name: &RegistryPattern) -> Duration {
+    match name.as_str() {
+        REGISTRY => HUB_TAG_TTL,
+        _ => Duration::ZERO,
+    }
+}
+
+fn default_url(section: &Section<'_>, name: &Option<RegistryPattern>) -> Option<String> {
+    let known = name.as_ref().and_then(known_url);
+    // An invalid pattern needs no URL either.
+    let has_star = |item| parse::text(item).is_ok_and(|text| text.contains('*'));
+    if known.is_none() && !section.get("name").is_some_and(has_star) {
+        section.require("url");
+    }
+    known
+}
+
+fn is_pattern(name: &Option<RegistryPattern>) -> bool {
+    name.as_ref()
+        .is_some_and(|name| name.single_registry().is_none())
+}
+
+fn cloud_identity(
+    item: &SettingItem,
+    name: &Option<RegistryPattern>,
     sources: &Sources,
-    reader: &SettingsReader,
-) -> Option<UpstreamSettings> {
-    let origin = section.origin.clone();
-    let required = |setting: &str, given: bool| {
-        if !given && origin != SettingOrigin::Default {
-            reader.fault(&origin, setting, "is missing".to_owned());
-        }
-    };
-    let (mut has_name, mut has_url, mut needs_url) = (false, false, true);
-    let name: Option<RegistryPattern> = section.read("name", |item| {
-        has_name = true;
-        // Set before the name is parsed, because an invalid pattern needs no URL either.
-        needs_url = !parse::text(item)?.contains('*');
-        parse::named(item)
-    });
-    let is_pattern = name
-        .as_ref()
-        .is_some_and(|name| name.single_registry().is_none());
-    let url = section.read("url", |item| {
-        has_url = true;
-        if is_pattern {
-            Err(NOT_FOR_PATTERNS.to_owned())
-        } else {
-            parse::registry_url(item)
-        }
-    });
-    let private = section.read("private", |item| {
-        if is_pattern {
-            parse::boolean(item)
-        } else {
-            Err(ONLY_FOR_PATTERNS.to_owned())
-        }
-    });
-    let known_url = name.as_ref().and_then(known_url);
-    required("upstream.name", has_name);
-    required("upstream.url", has_url || known_url.is_some() || !needs_url);
-    let mirrors = section.read("mirrors", |item| {
-        if is_pattern {
-            Err(NOT_FOR_PATTERNS.to_owned())
-        } else {
-            mirrors(item)
-        }
-    });
-    let token_service = section.read("token_service", parse::registry_url);
-    let ca_file = section.read("ca_file", authorities);
-    let (client_cert_file, client_key_file) = client_certificate(&mut section, &origin, reader);
-    let credentials = credentials(&mut section, &origin, reader);
-    let credentials_file = section.read("credentials_file", existing);
-    let credential_helper = section.read("credential_helper", helper);
-    let cloud_identity = section.read("cloud_identity", |item| match parse::boolean(item)? {
-        true if is_pattern => Err(NAME_IN_FULL.to_owned()),
+) -> Result<Option<CloudVariables>, String> {
+    match parse::boolean(item)? {
+        true if is_pattern(name) => Err(NAME_IN_FULL.to_owned()),
         is_on => Ok(is_on.then(|| CloudVariables::of(&sources.environment))),
-    });
-    let open_repositories = section.read("open_repositories", |item| match &name {
-        Some(_) if is_pattern => Err(NAME_IN_FULL.to_owned()),
-        name => repository_patterns(item, name.as_ref().map_or("", RegistryPattern::as_str)),
-    });
-    let keep_private_on_node = section.read("keep_private_on_node", parse::boolean);
-    let seeds_see_passwords = section.read("seeds_see_passwords", parse::boolean);
-    let tag_ttl = section.read_typed("tag_ttl", parse::duration);
-    let tag_stale = section.read_typed("tag_stale", parse::duration);
-    let keep_removed = section.read_typed("keep_removed", parse::long_duration);
-    let public_registry = section.read("public_registry", parse::boolean);
-    let connections = section.read("max_connections", |item| {
-        parse::count(item, 1..=MAX_CONNECTIONS)
-    });
-    let connect_timeout = section.read_typed("connect_timeout", parse::nonzero_duration);
-    section.close();
-    let connections = connections.map_or(default_connections(role), |given| given as usize);
-    let defaults = UpstreamSettings::new(name?, url.or(known_url)?, connections);
-    Some(UpstreamSettings {
-        public_registry: public_registry.unwrap_or(defaults.public_registry),
-        private,
-        mirrors: mirrors.unwrap_or_default(),
-        token_service,
-        ca_file,
-        client_cert_file,
-        client_key_file,
-        credentials,
-        credentials_file,
-        credential_helper,
-        cloud_identity: cloud_identity.flatten(),
-        open_repositories: open_repositories.unwrap_or_default(),
-        keep_private_on_node: keep_private_on_node.unwrap_or(defaults.keep_private_on_node),
-        seeds_see_passwords: seeds_see_passwords.unwrap_or(defaults.seeds_see_passwords),
-        tag_ttl: tag_ttl.unwrap_or(defaults.tag_ttl),
-        tag_stale: tag_stale.unwrap_or(defaults.tag_stale),
-        keep_removed: keep_removed.unwrap_or(defaults.keep_removed),
-        connect_timeout: connect_timeout.unwrap_or(defaults.connect_timeout),
-        ..defaults
-    })
+    }
 }
 
 /// Credentials of the operator must not go to hosts that only a client has named.
-fn refuse_credentials_for_all(
-    upstream: &UpstreamSettings,
-    origin: &SettingOrigin,
-    reader: &SettingsReader,
-) {
+fn refuse_credentials_for_all(upstream: &UpstreamSettings, section: &Section<'_>) {
     let secrets = [
-        ("upstream.token_service", upstream.token_service.is_some()),
-        (
-            "upstream.client_cert_file",
-            upstream.client_cert_file.is_some(),
-        ),
-        ("upstream.username", upstream.credentials.is_some()),
+        ("token_service", upstream.token_service.is_some()),
+        ("client_cert_file", upstream.client_cert_file.is_some()),
+        ("username", upstream.credentials.is_some()),
     ];
     let secrets = secrets
         .iter()
         .filter(|(_, is_given)| upstream.name.matches_all() && *is_given);
-    secrets.for_each(|(setting, _)| reader.fault(origin, setting, NOT_FOR_MATCH_ALL.to_owned()));
+    secrets.for_each(|(setting, _)| section.fault(setting, NOT_FOR_MATCH_ALL));
 }
 
-fn check_cloud_identity(
-    upstream: &UpstreamSettings,
-    origin: &SettingOrigin,
-    reader: &SettingsReader,
-) {
+fn check_cloud_identity(upstream: &UpstreamSettings, section: &Section<'_>) {
     let is_cloud = |host: &str| CloudRegistry::of(host).is_some();
     let urls = upstream.mirrors.iter().chain([&upstream.url]);
     let mut urls = urls.filter_map(|url| Url::parse(url).ok());
@@ -276,16 +298,12 @@ fn check_cloud_identity(
     if upstream.cloud_identity.is_some() && !has_cloud {
         let message = "is for private registries of ECR, Artifact Registry and ACR, but neither name, url nor \
                        mirrors has the host of one";
-        reader.fault(origin, "upstream.cloud_identity", message.to_owned());
+        section.fault("cloud_identity", message);
     }
 }
 
-fn check_open_repositories(
-    upstream: &UpstreamSettings,
-    origin: &SettingOrigin,
-    reader: &SettingsReader,
-) {
-    let is_wrong = |key: &&str| reader.is_bad(&format!("upstream.{key}"));
+fn check_open_repositories(upstream: &UpstreamSettings, section: &Section<'_>) {
+    let is_wrong = |key: &&str| section.reader.is_bad(&format!("upstream.{key}"));
     let sources = [
         "username",
         "password_file",
@@ -297,13 +315,17 @@ fn check_open_repositories(
     if !upstream.open_repositories.is_empty() && !has_credentials {
         let message = "needs credentials to read them with: set username and password_file, credentials_file, \
                        credential_helper or cloud_identity";
-        reader.fault(origin, "upstream.open_repositories", message.to_owned());
+        section.fault("open_repositories", message);
     }
 }
 
 /// Names of repositories of `registry` with `*`. One that could match nothing is refused. The hub takes its names in any
 /// case, so those are returned in lower case.
-fn repository_patterns(item: &SettingItem, registry: &str) -> Result<Vec<String>, String> {
+fn repository_patterns(
+    item: &SettingItem,
+    registry: &Option<RegistryPattern>,
+) -> Result<Vec<String>, String> {
+    let registry = registry.as_ref().map_or("", RegistryPattern::as_str);
     let pattern = |text: &str| {
         let pattern = match registry {
             REGISTRY => text
@@ -325,37 +347,13 @@ fn repository_patterns(item: &SettingItem, registry: &str) -> Result<Vec<String>
     parse::words(item)?.into_iter().map(pattern).collect()
 }
 
-fn credentials(
-    section: &mut Section<'_>,
-    origin: &SettingOrigin,
-    reader: &SettingsReader,
-) -> Option<Credentials> {
-    let mut given = (false, false);
-    let username = section.read("username", |item| {
-        given.0 = true;
-        match parse::text(item)? {
-            "" => Err("is empty".to_owned()),
-            // RFC 7617: the first colon ends the user's name.
-            name if name.contains(':') => Err("has a colon, which no user name may".to_owned()),
-            name => Ok(name.to_owned()),
-        }
-    });
-    let password_file = section.read("password_file", |item| {
-        given.1 = true;
-        secret(item)
-    });
-    both_or_none(
-        reader,
-        origin,
-        [
-            ("upstream.username", given.0),
-            ("upstream.password_file", given.1),
-        ],
-    );
-    Some(Credentials {
-        username: username?,
-        password_file: password_file?,
-    })
+fn username(item: &SettingItem) -> Result<String, String> {
+    match parse::text(item)? {
+        "" => Err("is empty".to_owned()),
+        // RFC 7617: the first colon ends the user's name.
+        name if name.contains(':') => Err("has a colon, which no user name may".to_owned()),
+        name => Ok(name.to_owned()),
+    }
 }
 
 /// The path of a file of certificate authorities.
@@ -366,14 +364,14 @@ pub(super) fn authorities(item: &SettingItem) -> Result<PathBuf, String> {
 }
 
 /// Checks that each certificate in a file can be an authority.
-pub(super) fn authorities_in(path: &Path) -> Result<(), String> {
+pub(super) fn authorities_in(path: &path::Path) -> Result<(), String> {
     let certificates = pem::certificates(&read_pem(path)?);
     let authorities = certificates.and_then(|found| pem::authorities(&found));
     authorities.map_err(|error| format!("{} {error}", path.display()))?;
     Ok(())
 }
 
-fn read_pem(path: &Path) -> Result<String, String> {
+fn read_pem(path: &path::Path) -> Result<String, String> {
     pem::read(path).map_err(|error| format!("{} {error}", path.display()))
 }
 
@@ -410,52 +408,19 @@ fn mirrors(item: &SettingItem) -> Result<Vec<String>, String> {
     Ok(urls)
 }
 
-fn client_certificate(
-    section: &mut Section<'_>,
-    origin: &SettingOrigin,
-    reader: &SettingsReader,
-) -> (Option<PathBuf>, Option<PathBuf>) {
-    let mut given = (false, false);
-    let mut chain = None;
-    let certificate = section.read("client_cert_file", |item| {
-        given.0 = true;
-        let path = parse::path(item)?;
-        let text = read_pem(&path)?;
-        pem::certificates(&text).map_err(|error| format!("{} {error}", path.display()))?;
-        chain = Some(text);
-        Ok(path)
-    });
-    let key = section.read("client_key_file", |item| {
-        given.1 = true;
-        let path = parse::path(item)?;
-        let key = read_pem(&path)?;
-        let usable = match &chain {
-            Some(chain) => pem::certified_key(chain, &key).map(drop),
-            None => pem::private_key(&key).map(drop),
-        };
-        usable.map_err(|error| format!("{} {error}", path.display()))?;
-        Ok(path)
-    });
-    both_or_none(
-        reader,
-        origin,
-        [
-            ("upstream.client_cert_file", given.0),
-            ("upstream.client_key_file", given.1),
-        ],
-    );
-    (certificate, key)
+fn client_certificate(item: &SettingItem) -> Result<PathBuf, String> {
+    let path = parse::path(item)?;
+    pem::certificates(&read_pem(&path)?).map_err(|error| format!("{} {error}", path.display()))?;
+    Ok(path)
 }
 
-/// Notes a fault when one of two settings is given without the other.
-fn both_or_none(reader: &SettingsReader, origin: &SettingOrigin, settings: [(&str, bool); 2]) {
-    let [(one, has_one), (other, has_other)] = settings;
-    let (missing, present) = match (has_one, has_other) {
-        (true, false) => (other, one),
-        (false, true) => (one, other),
-        _ => return,
+fn client_key(item: &SettingItem, certificate: Option<PathBuf>) -> Result<PathBuf, String> {
+    let path = parse::path(item)?;
+    let key = read_pem(&path)?;
+    let usable = match certificate {
+        Some(certificate) => pem::certified_key(&read_pem(&certificate)?, &key).map(drop),
+        None => pem::private_key(&key).map(drop),
     };
-    let (_, present) = present.split_once('.').unwrap_or(("", present));
-    let message = format!("is missing, though {present} is set");
-    reader.fault(origin, missing, message);
+    usable.map_err(|error| format!("{} {error}", path.display()))?;
+    Ok(path)
 }
