@@ -12,7 +12,7 @@ const HEAD: &str = "# Settings
 
 Generated from `service/src/config`; do not edit.
 
-Settings are a TOML file, given with `--config`:
+The config file is TOML, passed with `--config`:
 
 ```toml
 data_dir = \"/srv/darner\"
@@ -26,10 +26,9 @@ url = \"https://registry.example\"
 ```
 
 The variable `DARNER_STORE__CAPACITY` and the flag `--set store.capacity='200 GiB'` set the same key. Flags
-override variables, and variables override the file. One file can serve all roles. A process with an unknown
-key, a wrong value or an unreadable file does not start: it names all faults and exits with status 2.
-`darner config check mirror --config FILE` finds the faults without starting the mirror, and prints each given
-setting as it was understood.
+override variables, which override the file. One file can serve all roles. With unknown keys, invalid values or unreadable
+files, a process lists all errors and exits with status 2. `darner config check mirror --config FILE` only validates, and
+prints the parsed values.
 
 | type | written as |
 |---|---|
@@ -37,17 +36,20 @@ setting as it was understood.
 | boolean | `true` or `false` |
 | list | `[\"a\", \"b\"]`; in variables and flags also `a,b` |
 | number | `16` |
-| path | `\"ca.pem\"`, in a file relative to that file; `\"~/ca.pem\"` in the home directory |
-| rate | `\"50 MB/s\"`, `\"400 Mbit/s\"`, `\"1Gbps\"`, or a number of bytes per second |
-| size | `\"20 GiB\"`, `\"20Gi\"`, `\"1.5 TB\"`, or a number of bytes |
+| path | `\"ca.pem\"`, relative to the config file that sets it; `\"~/ca.pem\"` in the home directory |
+| rate | `\"50 MB/s\"`, `\"400 Mbit/s\"`, `\"1Gbps\"`, or bytes per second |
+| size | `\"20 GiB\"`, `\"20Gi\"`, `\"1.5 TB\"`, or bytes |
 | table | `{ zone = \"a\" }`; in variables and flags also `zone=a,rack=b` |
 | text | `\"docker.io\"` |
-| time | `\"30s\"`, `\"1h 30m\"`, `\"7d\"` |
+| time | `\"30s\"`, `\"1h 30m\"`, `\"7d\"`; at most a year |
 
-Rates, sizes and times are written alike in flags, chart values, the console and requests to the API. An ambiguous or
-absurd one gets a warning that says how it was read: `100Mb/s` is bytes, `3M` is months, and a size of `20` is bytes. The
-console and the API refuse such a text.
+Flags, chart values, the console and the API use the same units. Ambiguous or implausible values cause a warning, and the
+console and API refuse them: `100Mb/s` is bytes, `3M` is months, and a size of `20` is bytes.
+
+Certificates and their keys are PEM. A *hex key* is the output of `openssl rand -hex 32`. An empty default means unset.
 ";
+/// Begins the comment of a key that is accepted, but left out of the page.
+const NO_EFFECT: &str = "Has no effect";
 const COLUMNS: &str = "| key | type | default | meaning |\n|---|---|---|---|\n";
 
 /// The header of the section that `setting` begins; `None` for a key.
@@ -68,6 +70,9 @@ fn page() -> String {
             default,
             description,
         } = &setting;
+        if description.starts_with(NO_EFFECT) {
+            continue;
+        }
         let Some(header) = header(&setting) else {
             assert!(!description.is_empty(), "{name} has no comment");
             let kind = format!("{kind:?}").to_lowercase();

@@ -9,7 +9,8 @@
 //! [`SettingKey`] for the type, and methods of [`TypedKey`], of which the last gives the default. Their arguments may use
 //! the earlier fields, which are `None` if they have no usable value.
 //!
-//! A default that is no plain value is described at the end of the comment, after `Default: `.
+//! A default that is no plain value is described at the end of the comment, after `Default: `. A comment that begins
+//! with `Has no effect` keeps its key out of the page.
 
 use std::any::Any;
 use std::fmt::Display;
@@ -189,7 +190,7 @@ impl<T> TypedKey<'_, T> {
 
     /// Without this key its struct is `None`, which is no fault in itself.
     pub(super) fn part(self) -> Option<T> {
-        self.given("none")
+        self.given("")
     }
 
     pub(super) fn optional(self) -> Option<Option<T>> {
@@ -204,7 +205,7 @@ impl<T> TypedKey<'_, T> {
     }
 
     pub(super) fn or_else(self, default: impl FnOnce(&Section<'_>) -> Option<T>) -> Option<T> {
-        self.given("none").or_else(|| default(self.key.section))
+        self.given("").or_else(|| default(self.key.section))
     }
 
     /// `default` is written as in a flag.

@@ -17,26 +17,26 @@ const MAX_NAME: usize = 256;
 settings! {
     /// `[oidc]`
     struct OidcSettings {
-        /// The provider, exactly as in `iss` of its tokens. Default: required.
+        /// Must equal the tokens' `iss`. Default: required.
         issuer: String = value(Text, issuer).part(),
-        /// Client id of this manager at the provider. Default: required.
+        /// The manager's client ID. Default: required.
         client_id: String = value(Text, name).part(),
-        /// File with the client secret, if the provider has issued one.
+        /// The client secret, if any.
         client_secret as client_secret_file: Option<Secret> = value(Path, parse::secret).optional(),
-        /// Address of the console for browsers, such as `https://darner.example`. Allow `/oidc/callback` there at the
-        /// provider. Default: required.
+        /// Console URL, such as `https://darner.example`. Register its `/oidc/callback` with the provider. Default:
+        /// required.
         public_url: String = value(Text, public_url).part(),
-        /// Scopes to request; some providers need another one for groups.
+        /// Some providers need another scope for groups.
         scopes: Vec<String> = value(List, names).or(r#"["openid", "profile", "email"]"#),
-        /// Claim with the name of the account.
+        /// Claim with the account name.
         name_claim: String = value(Text, name).or("preferred_username"),
-        /// Claim with the list of groups.
+        /// Claim with the groups.
         groups_claim: String = value(Text, name).or("groups"),
-        /// Groups whose members are administrators.
+        /// Groups of administrators.
         admin_groups: Vec<String> = value(List, names).or_empty(),
-        /// Groups whose members are operators.
+        /// Groups of operators.
         operator_groups: Vec<String> = value(List, names).or_empty(),
-        /// Groups whose members are viewers; `*` for all users of the provider.
+        /// Groups of viewers; `*` for all users.
         viewer_groups: Vec<String> = value(List, names).or_empty(),
     }
 }

@@ -18,20 +18,19 @@ settings! {
     /// `[[route]]`
     #[derive(PartialEq, Eq)]
     struct RouteSettings {
-        /// Host as written in the URL: `files.example.com`, `*.example.com` for the hosts below it, an IP address, or
-        /// `*`. With `:port` this port, else 80 and 443.
+        /// `files.example.com`, `*.example.com` for subdomains, an IP address, or `*`. Without `:port`, ports 80 and
+        /// 443.
         host: RouteHost = value(Text, host).required(),
-        /// Path of the URL; `*` matches anything.
+        /// URL path; `*` matches anything.
         path: String = value(Text, path).or("*"),
-        /// `swarm`: read once for the whole cluster. `straight`: forwarded to the host, not shared. `refuse`: refused.
+        /// `swarm` (read once per cluster), `straight` (forward without sharing) or `refuse`.
         to: RouteTo = value(Text, to).required(),
-        /// Query parameters that do not identify the file, such as a signature; `*` at the end matches anything. URLs
-        /// that differ only in them are the same file. The host must still accept each client's own URL. Default: the
-        /// signatures of well-known storage services.
+        /// Query parameters left out of the cache key; a trailing `*` matches anything. The host must still accept each
+        /// client's URL. Default: signatures of well-known storage services.
         ignore_query: Vec<String> = value(List, names).or_empty(),
-        /// The host may be in a private network or on this machine.
+        /// Allows private networks and this machine.
         private: bool = boolean().or(false),
-        /// File with the certificate authorities to trust instead of the system's (PEM).
+        /// CA certificates that replace the system's.
         ca_file: Option<PathBuf> = value(Path, authorities).optional(),
     }
 }

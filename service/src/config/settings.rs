@@ -36,40 +36,39 @@ pub type BytesPerSecond = u64;
 settings! {
     /// Everything that can be set.
     struct Settings {
-        /// Directory for all state; created with mode 0700. Default: `"/var/lib/darner"` if root runs a single role,
-        /// else `darner` in `$XDG_STATE_HOME` or `~/.local/state`.
+        /// Holds all state; created with mode 0700. Default: `"/var/lib/darner"` if root runs a single role, else
+        /// `darner` in `$XDG_STATE_HOME` or `~/.local/state`.
         data_dir: PathBuf = path().or_else(default_data_dir),
         node: NodeSettings = section(NodeSettings::read),
         mirror: MirrorSettings = section(MirrorSettings::read),
         registry: RegistrySettings = section(RegistrySettings::read),
-        /// A registry. Those that are built in need no entry.
+        /// One entry per registry; optional for built-in ones.
         upstreams as upstream: Vec<UpstreamSettings> = with(|key| upstreams::read(key, mirror.as_ref()?.role)),
-        /// What happens to requests for files at certain URLs. The first route that matches applies.
+        /// Handles requests for files by URL. The first matching route applies.
         routes as route: Vec<RouteSettings> = sections(MAX_ROUTES, RouteSettings::read),
-        /// For the manager, images and models that nodes should always have.
+        /// Images and models that the manager keeps on nodes.
         pins as pin: Vec<PinSettings> = sections(usize::MAX, PinSettings::read),
         proxy: ProxySettings = section(ProxySettings::read),
-        /// Models and datasets of the Hugging Face Hub. Programs of the mirror's own host read them at `[registry]
-        /// listen`, below `/hf`.
+        /// Hugging Face models and datasets. Local clients read them under `/hf` at `[registry] listen`.
         models: ModelsSettings = section(ModelsSettings::read),
-        /// Public images of named registries for Docker, BuildKit and kind in pods or containers, which cannot reach
-        /// their host's loopback address.
+        /// Serves public images of named registries to Docker, BuildKit and kind in containers, which cannot reach the
+        /// host's loopback.
         pods: PodsSettings = section(PodsSettings::read),
-        /// A relay is a mirror near the registries. Sites behind slow links read layers through it, and get only what
-        /// has changed since an earlier image.
+        /// A relay is a mirror near the registries. Edge sites pull through it, and receive only deltas from earlier
+        /// images.
         relay: RelaySettings = section(RelaySettings::read),
         pieces: PiecesSettings = section(PiecesSettings::read),
         scheduler: SchedulerSettings = section(SchedulerSettings::read),
         manager: ManagerSettings = section(ManagerSettings::read),
-        /// Users log in to the console with OpenID Connect. At each login a user gets the highest role for which one of
-        /// their groups is listed; users without a listed group are refused.
+        /// Console login with OpenID Connect. Each login grants the highest role of the user's groups. Users without a
+        /// listed group are refused.
         oidc: Option<OidcSettings> = section(|section| Some(oidc::read(section))),
-        /// For a process in a pod. The Helm chart sets these, and grants the rights that they need.
+        /// The Helm chart sets these and grants their RBAC permissions.
         kubernetes: KubernetesSettings = section(KubernetesSettings::read),
-        /// Mirrors find each other and act as schedulers, instead of schedulers or while none can be reached.
+        /// Mirrors discover each other, and act as schedulers while none is reachable.
         gossip: GossipSettings = section(GossipSettings::read),
-        /// The container runtimes that pull through this mirror. One that does not is named, with what to do, in the
-        /// log, at `/readyz`, in `darner status`, on the console, and in Kubernetes in an event of the node.
+        /// A container runtime that bypasses the mirror is reported in the log, `/readyz`, `darner status`, the console
+        /// and a Node event.
         runtimes: RuntimesSettings = section(RuntimesSettings::read),
         store: StoreSettings = section(StoreSettings::read),
         limits: LimitsSettings = section(LimitsSettings::read),
@@ -82,74 +81,70 @@ settings! {
 
     /// `[node]`
     struct NodeSettings {
-        /// Name of this node, unique in the cluster. Default: the host's name.
+        /// Node name, unique in the cluster. Default: the hostname.
         id: HostId = value(Text, parse::named).or_else(default_id),
-        /// Where the node is, such as `{ zone = "a", rack = "b" }`. Nodes prefer parents nearby.
+        /// Topology, such as `zone` and `rack`. Nodes prefer nearby peers.
         labels: BTreeMap<String, String> = value(Table, parse::labels).or_empty(),
     }
 
     /// `[mirror]`
     struct MirrorSettings {
-        /// `mirror` or `seed`. Seeds read upstream for the other nodes.
+        /// `mirror` or `seed`. Seeds read registries for other nodes.
         role: Role = value(Text, parse::mirror_role).or_with_up("mirror", "seed"),
-        /// A seed's share of the upstream reads, relative to the other seeds.
+        /// A seed's relative share of upstream reads.
         weight: u32 = number(1..=MAX_WEIGHT).or(DEFAULT_WEIGHT),
-        /// Kubernetes DaemonSet of this mirror, `name` or `namespace/name`. A mirror that ends after it was deleted
-        /// removes its files from the data directory, except imported images. The pod's service account must be allowed
-        /// to get and watch it.
+        /// This mirror's DaemonSet, `[namespace/]name`. Once that is deleted, the mirror removes its data on exit,
+        /// except imported images. RBAC: get and watch it.
         daemon_set: Option<String> = value(Text, parse::kubernetes_daemon_set).optional(),
     }
 
     /// `[registry]`
     struct RegistrySettings {
-        /// Address at which container runtimes reach the mirror.
+        /// Listener for container runtimes.
         listen: SocketAddr = value(Address, parse::socket).or("127.0.0.1:7420"),
-        /// Registry for requests that do not name one.
+        /// Registry for requests that name none.
         default_upstream: RegistryName = value(Text, parse::named).or("docker.io"),
-        /// Also mirrors registries that are neither built in nor have an `[[upstream]]`, if `listen` is a loopback
-        /// address. They may be in a private network; a seed then leaves them to the mirrors, until an operator
-        /// preheats from them.
+        /// Also mirrors registries that are neither built in nor configured, if `listen` is loopback. Seeds leave those
+        /// in private networks to the mirrors until an operator preheats from them.
         unnamed_registries: bool = boolean().or(true),
-        /// A client gets headers or an error within this time.
+        /// Deadline for response headers or an error.
         first_byte_timeout: Duration = time(parse::nonzero_duration).or("10s"),
-        /// Requests in progress at once; more wait. A response that is sent from a file does not count.
+        /// Concurrent requests; more wait. Responses sent from files do not count.
         max_requests: usize = number(1..=65_536).or(MAX_REQUESTS),
-        /// Serves TLS, with a certificate of an authority that the mirror creates in `registry-tls` in the data
-        /// directory. `darner setup --tls` makes the runtimes trust it. Loopback addresses accept plain HTTP too.
+        /// Serves TLS with a CA generated in `registry-tls` in `data_dir`. `darner setup --tls` makes runtimes trust
+        /// it. Loopback also accepts plain HTTP.
         tls: bool = boolean().or(false),
-        /// Registries whose users may log in at the mirror's own address, as Podman, CRI-O, Skopeo and Buildah do. If
-        /// this is set, `/v2/` asks every client for a token; clients without credentials get an anonymous one. Needs
-        /// `tls` unless `listen` is a loopback address.
+        /// Registries whose users may log in at the mirror, as Podman, CRI-O, Skopeo and Buildah do. `/v2/` then
+        /// requires a token, which may be anonymous. Needs `tls` unless `listen` is loopback.
         logins: Vec<RegistryName> = value(List, parse::names).or_empty(),
     }
 
     /// `[[pin]]`. The manager checks the values, as it does for its API.
     #[derive(PartialEq, Eq)]
     struct PinSettings {
-        /// Name of the pin: letters, digits and `._@-`.
+        /// Letters, digits and `._@-`.
         name: String = value(Text, parse::string).required(),
-        /// Images such as `debian:12`, and models such as `hf://team/model`; at least one.
+        /// At least one image (`debian:12`) or model (`hf://team/model`).
         images: Vec<String> = value(List, parse::strings).required(),
-        /// `seeds`, `nodes`, or labels such as `zone=a,gpu=true` for the seeds and the mirrors that have all of them.
+        /// `seeds`, `nodes`, or labels such as `zone=a,gpu=true` for the seeds and matching mirrors.
         to: String = value(Text, parse::string).or("nodes"),
         /// Platform to pick from an index; not with `unpack`. Default: each node's own.
         platform: Option<String> = value(Text, parse::string).optional(),
-        /// The nodes' container runtimes pull the images too.
+        /// Also pre-pulls into the container runtimes.
         unpack: bool = boolean().or(false),
-        /// With `unpack` on Kubernetes: the namespace of the pods that pull.
+        /// Kubernetes namespace of the pre-pull pods.
         namespace: Option<String> = value(Text, parse::string).optional(),
-        /// Pull secrets of these pods.
+        /// Their imagePullSecrets.
         pull_secrets: Vec<String> = value(List, parse::strings).or_empty(),
-        /// Service account of these pods.
+        /// Their service account.
         service_account: Option<String> = value(Text, parse::string).optional(),
-        /// How often a node checks whether a tag has moved.
+        /// How often nodes resolve tags again.
         check_every: Duration = time(parse::nonzero_duration).or(format_duration(Self::CHECK_EVERY)),
     }
 
     /// `[proxy]`
     struct ProxySettings {
-        /// Address of the forward proxy for programs of this machine, such as `127.0.0.1:7425`. Only a loopback
-        /// address.
+        /// Loopback listener of the forward proxy, such as `127.0.0.1:7425`.
         listen: Option<SocketAddr> = value(Address, parse::loopback).optional(),
         /// With it, HTTPS to the hosts in its name constraints is intercepted.
         authority: Option<ProxyAuthority> = group(proxy_authority),
@@ -157,271 +152,251 @@ settings! {
 
     /// The keys `ca_certificate` and `ca_key` of `[proxy]`, which go together.
     struct ProxyAuthority {
-        /// Certificate of an authority of your own (PEM) that the programs of this machine trust. HTTPS to the hosts in
-        /// its name constraints is intercepted, so that content can be shared. Without it all HTTPS is tunnelled.
+        /// Your CA certificate, which local clients trust. HTTPS to hosts in its name constraints is intercepted and
+        /// shared; other HTTPS is tunnelled.
         ca_certificate: PathBuf = path().part(),
-        /// Key of `ca_certificate` (PEM).
+        /// Key of `ca_certificate`.
         ca_key: PathBuf = path().part(),
     }
 
     /// `[models]`
     struct ModelsSettings {
-        /// Address at which pods and other hosts read them too, below `/hf`, such as `0.0.0.0:7426`. Nothing else is
-        /// served there. It uses plain HTTP, and clients send their tokens for the hub.
+        /// Serves only `/hf` to pods and other hosts, such as `0.0.0.0:7426`. Clients send their Hub tokens over plain
+        /// HTTP.
         listen: Option<SocketAddr> = value(Address, parse::socket).optional(),
     }
 
     /// `[pods]`
     struct PodsSettings {
-        /// Address at which they pull, such as `0.0.0.0:7428`. It uses plain HTTP, takes no credentials, and serves
-        /// neither open repositories nor imports.
+        /// Plain HTTP listener, such as `0.0.0.0:7428`. It takes no credentials, and serves neither open repositories
+        /// nor imports.
         listen: Option<SocketAddr> = value(Address, parse::socket).optional(),
-        /// The networks whose clients are served there, such as `["10.244.0.0/16"]`. `listen` needs at least one.
+        /// Allowed client CIDRs, such as `["10.244.0.0/16"]`; required with `listen`.
         networks: Vec<IpNet> = value(List, parse::networks).or_empty(),
     }
 
     /// `[relay]`
     struct RelaySettings {
-        /// Makes this mirror a relay: the address to which sites connect, such as `0.0.0.0:7427`.
+        /// On a relay: listener for sites, such as `0.0.0.0:7427`.
         listen: Option<SocketAddr> = value(Address, parse::socket).optional(),
-        /// Makes this mirror part of a site: `host:port` of its relay.
+        /// At a site: the relay's `host:port`.
         address: Option<String> = value(Text, parse::advertised).optional(),
-        /// File with a key of 64 hexadecimal digits, as `openssl rand -hex 32` prints. At the relay it has the keys of
-        /// all sites, one on each line, each followed by its site's name or by nothing. Changes apply without a
-        /// restart.
+        /// The site's hex key. The relay lists all keys, one per line, optionally followed by the site's name. Reloaded
+        /// on change.
         key_file: Option<PathBuf> = value(Path, parse::relay_keys).optional(),
     }
 
     /// `[pieces]`
     struct PiecesSettings {
-        /// Address at which other nodes fetch pieces.
+        /// P2P listener.
         listen: SocketAddr = value(Address, parse::socket).or_with_up("[::]:7421", "127.0.0.1:7421"),
-        /// `host:port` at which other nodes reach `listen`. Required with a wildcard address and no manager. Default:
-        /// the address of `listen`; for a wildcard, the one from which this host reaches the manager.
+        /// `host:port` that peers connect to. Required with a wildcard address and no manager.
+        /// Default: same as `listen`; for a wildcard, the source address towards the manager.
         advertise: Option<String> = value(Text, parse::advertised).optional(),
-        /// Pieces sent to other nodes at once.
+        /// Concurrent piece uploads.
         upload_slots: u32 = number(1..=1024).or(16),
     }
 
     /// `[scheduler]`
     struct SchedulerSettings {
-        /// Address at which nodes reach the scheduler.
+        /// Listener for nodes.
         listen: SocketAddr = value(Address, parse::socket).or_with_up("[::]:7422", "127.0.0.1:7422"),
-        /// `host:port` at which nodes reach `listen`. Default: as for `[pieces] advertise`.
+        /// `host:port` that nodes connect to. Default: as for `[pieces] advertise`.
         advertise: Option<String> = value(Text, parse::advertised).optional(),
-        /// URLs of the schedulers, such as `["https://10.0.0.3:7422"]`, for a mirror without a manager.
+        /// Scheduler URLs for a mirror without a manager: `["https://10.0.0.3:7422"]`.
         addresses: Vec<String> = value(List, parse::addresses).or_empty(),
         // Long enough for all nodes to reconnect. The only node of `darner up` is in the same process.
-        /// For this long after its start a scheduler grants no upstream reads, so that nodes can announce what they
-        /// hold.
+        /// Startup delay before granting upstream reads, while nodes announce their content.
         settle: Duration = time(parse::duration).or_with_up("2s", "0s"),
     }
 
     /// `[manager]`
     struct ManagerSettings {
-        /// Address at which nodes and schedulers reach the manager (gRPC).
+        /// gRPC listener for nodes and schedulers.
         listen: SocketAddr = value(Address, parse::socket).or_with_up("[::]:7423", "127.0.0.1:7423"),
-        /// Address of the REST API and the console. One that other hosts can reach needs `api_certificate`.
+        /// Listener of the REST API and console. Needs `api_certificate` unless it is loopback.
         api_listen: SocketAddr = value(Address, parse::socket).or("127.0.0.1:7424"),
-        /// Certificate chain of the API (PEM), for HTTPS; needs `api_key`. Read again when it changes. Without it the
-        /// API uses plain HTTP.
+        /// Certificate chain that enables HTTPS; needs `api_key`. Reloaded on change.
         api_certificate: Option<PathBuf> = path().optional(),
-        /// Key of `api_certificate` (PEM).
+        /// Key of `api_certificate`.
         api_key: Option<PathBuf> = path().optional(),
-        /// URL of the manager, such as `https://10.0.0.2:7423`, for mirrors and schedulers. A manager puts it in the
-        /// join commands that it prints.
+        /// Manager URL for mirrors, schedulers and printed join commands, such as `https://10.0.0.2:7423`.
         address: Option<String> = value(Text, parse::process_address).optional(),
-        /// SQLite file. Default: the file `manager.db` in the data directory.
+        /// SQLite file. Default: the data directory's `manager.db`.
         database: Option<PathBuf> = path().optional(),
         // Nodes survive days without a manager, and a stolen certificate expires soon.
-        /// Lifetime of the certificates that this manager issues. They are renewed after a third of it.
+        /// Issued certificates are renewed after a third of this.
         certificate_lifetime: Duration = time(parse::lifetime).or("7days"),
-        /// File with join tokens, one on each line, that any number of processes may use at any time. For orchestrators
-        /// that cannot request a token. Read again every 5 seconds.
+        /// Reusable join tokens without expiry, one per line, for orchestrators. Reread every 5 seconds.
         join_tokens_file: Option<PathBuf> = path().optional(),
-        /// Kubernetes Secret with such tokens, `name` or `namespace/name`. The manager creates it, and any of the keys
-        /// `mirror`, `seed` and `scheduler` that is missing, each with a token for that role. It looks every 5 seconds:
-        /// if a key is deleted, its token stops working and a new one is made. The pod's service account needs the
-        /// rights to get, create and patch `secrets`.
+        /// Kubernetes Secret, `[namespace/]name`, that the manager creates with such tokens as `mirror`, `seed` and
+        /// `scheduler`. Deleting a key revokes and replaces its token within 5 seconds. RBAC: get, create and patch
+        /// `secrets`.
         join_tokens_secret: Option<String> = value(Text, parse::kubernetes_secret).optional(),
-        /// File with a password of at least 12 characters. A manager without accounts creates the administrator `admin`
-        /// with it, and prints no setup link. It changes no existing account.
+        /// At least 12 characters. Only a manager without accounts uses it, to create `admin` instead of printing a
+        /// setup link.
         admin_password as admin_password_file: Option<Secret> = value(Path, parse::secret).optional(),
-        /// File with 64 hexadecimal digits, as `openssl rand -hex 32` prints. With this key the manager encrypts
-        /// secrets in its database: the key of the certificate authority, secrets of webhooks, passwords of registries.
-        /// Without it nothing is encrypted, and passwords of registries are refused.
+        /// Hex key that encrypts the CA key, webhook secrets and registry passwords in the database. Without it nothing
+        /// is encrypted, and registry passwords are refused.
         seal_key as seal_key_file: Option<Secret> = value(Path, parse::seal_key).optional(),
-        /// File with the URL of a PostgreSQL database to use instead of SQLite:
-        /// `postgres://user:password@host/database`. Of several hosts, `one:5432,other:5432`, the manager uses the
-        /// first that accepts writes, also after a failover. Several managers may share it. `?sslmode=verify-full` at
-        /// its end turns on TLS and checks the certificate.
+        /// Holds `postgres://user:password@host/database`, which replaces SQLite and allows manager replicas. With
+        /// `one:5432,other:5432` the manager uses the first writable host, also after failover. Append
+        /// `?sslmode=verify-full` for verified TLS.
         postgres_url as postgres_url_file: Option<Secret> = value(Path, parse::postgres_url).optional(),
     }
 
     /// `[kubernetes]`
     struct KubernetesSettings {
-        /// For a mirror or seed: its Node. The labels `zone` and `region` come from that, unless `[node] labels` has
-        /// them. A mirror also reports images that the Node pulls without it.
+        /// A mirror's or seed's Node, which supplies default `zone` and `region` labels. A mirror also reports the
+        /// Node's pulls that bypass it.
         node: Option<String> = value(Text, |item| Ok(parse::named::<HostId>(item)?.to_string())).optional(),
-        /// For the manager: jobs and pins also select nodes by the labels of their Node.
+        /// Manager: jobs and pins also select by Node labels.
         node_labels: bool = boolean().or(false),
-        /// For the manager: the DaemonSet of all mirrors, `name` or `namespace/name`. An absent mirror that it no
-        /// longer wants has left for good.
+        /// Manager: the mirrors' DaemonSet, `[namespace/]name`. Absent mirrors that it no longer schedules have left
+        /// permanently.
         mirror_daemon_set: Option<String> = value(Text, parse::kubernetes_daemon_set).optional(),
-        /// For the manager: the same for the StatefulSet of the seeds.
+        /// Manager: the same for seeds.
         seed_stateful_set: Option<String> = value(Text, parse::kubernetes_stateful_set).optional(),
-        /// For the manager: namespaces in which jobs may create the pods that unpack images. The first is for jobs that
-        /// name none.
+        /// Manager: namespaces allowed for jobs' pre-pull pods. The first is the default.
         unpack_namespaces: Vec<String> = value(List, parse::kubernetes_namespaces).or_empty(),
-        /// For the manager or the controller: unpacks the new images of annotated workloads ahead of their pods.
+        /// Manager or controller: pre-pulls new images of annotated workloads.
         follow_rollouts: bool = boolean().or(false),
-        /// Watches the pods, quotas and disruption budgets of all namespaces, to keep unpacking out of their way.
+        /// Watches all pods, quotas and disruption budgets, so pre-pulls avoid disturbing them.
         watch_all_namespaces: bool = boolean().or(false),
-        /// The service account, as `namespace/name`, of the pods that unpack a rollout's image without a pull secret.
-        /// Default: the workload's own.
+        /// Service account, `namespace/name`, for rollouts' pre-pull pods without imagePullSecrets. Default: the
+        /// workload's own.
         rollouts_account: Option<KubernetesAccount> = value(Text, parse::kubernetes_account).optional(),
-        /// A ClusterRole that owns the pods of rollouts, so that they are deleted with it. Default: their Node owns
-        /// them.
+        /// ClusterRole that owns rollouts' pre-pull pods, for garbage collection. Default: their Node owns them.
         rollouts_role: Option<String> = value(Text, parse::kubernetes_role).optional(),
-        /// The same for the pods of jobs and pins: a Role in each of `unpack_namespaces`.
+        /// The same for jobs and pins: a Role in each of `unpack_namespaces`.
         unpack_role: Option<String> = value(Text, parse::kubernetes_role).optional(),
-        /// Further labels of the pods that unpack images.
+        /// Extra labels of pre-pull pods.
         pod_labels: BTreeMap<String, String> = value(Table, parse::labels).or_empty(),
-        /// The processors that each of these pods requests, such as `"10m"`.
+        /// Their CPU request, such as `"10m"`.
         pod_cpu: Option<String> = value(Text, parse::kubernetes_quantity).optional(),
-        /// The memory that each requests, such as `"32Mi"`.
+        /// Their memory request, such as `"32Mi"`.
         pod_memory: Option<String> = value(Text, parse::kubernetes_quantity).optional(),
-        /// For the controller: the key of a taint that it removes from a node when the node's mirror is ready. The
-        /// manager unpacks nothing on a node that has it.
+        /// Taint key that the controller removes once a node's mirror is ready. Until then the manager pre-pulls
+        /// nothing there.
         startup_taint: Option<String> = value(Text, parse::taint_key).optional(),
         // Long enough for a new node to pull Darner's image and to join.
-        /// The taint is removed from a ready node after this time, whatever the state of its mirror.
+        /// A ready node loses the taint after this time regardless.
         startup_timeout: Duration = time(parse::nonzero_duration).or("2m"),
-        /// The port of the mirrors' `[admin] listen`, where the controller checks them, and where they report the room
-        /// on their nodes.
+        /// The mirrors' `[admin] listen` port, for checks of readiness and free space.
         mirror_admin_port: u32 = number(1..=65_535).or(MIRROR_ADMIN_PORT),
     }
 
     /// `[gossip]`
     struct GossipSettings {
-        /// Whether this mirror takes part. It then listens at `[scheduler] listen` too.
+        /// Joins the gossip, and also listens at `[scheduler] listen`.
         enabled: bool = boolean().or(false),
-        /// `host:port` of the pieces listeners of some mirrors, to begin with. A name may have many addresses, as that
-        /// of a headless service has.
+        /// `host:port` of initial peers' P2P listeners. Names may resolve to many addresses.
         join: Vec<String> = value(List, parse::advertised_list).or_empty(),
-        /// Kubernetes service of the mirrors, `service` or `namespace/service`: its EndpointSlices name mirrors to
-        /// begin with. The pod's service account must be allowed to list `endpointslices` of `discovery.k8s.io`.
+        /// Service, `[namespace/]name`, whose endpoints are initial peers. RBAC: list
+        /// `endpointslices.discovery.k8s.io`.
         kubernetes_service: Option<String> = value(Text, parse::kubernetes_service).optional(),
-        /// URL of the Kubernetes API, here and for Secrets and events. Default: from `KUBERNETES_SERVICE_HOST` and
+        /// API server URL, also for Secrets and events. Default: from `KUBERNETES_SERVICE_HOST` and
         /// `KUBERNETES_SERVICE_PORT`, else `"https://kubernetes.default.svc"`.
         kubernetes_api: String = value(Text, parse::process_address).or_else(default_kubernetes_api),
-        /// Directory with `token`, `ca.crt` and `namespace` of the pod's service account.
+        /// Directory with the service account's `token`, `ca.crt` and `namespace`.
         kubernetes_account: PathBuf = path().or("/var/run/secrets/kubernetes.io/serviceaccount"),
     }
 
     /// `[runtimes]`
     struct RuntimesSettings {
-        /// For a mirror in a pod: the directory where the node's `/etc/containerd` is mounted at the same path, such as
-        /// `/host` for `/host/etc/containerd`. The mirror then checks that the node's runtime pulls through it. A
-        /// service account with the rights to get `nodes` and create `events` helps. Default: none; only what `darner
-        /// setup` wrote on this host is checked, and by a mirror that root runs written again if it is removed.
+        /// Lets a pod check its node's runtime: `/host` if `/etc/containerd` is mounted at `/host/etc/containerd`.
+        /// Optional RBAC: get `nodes`, create `events`. If unset, the mirror checks only what `darner setup` wrote, and
+        /// as root restores it if removed.
         host_root: Option<PathBuf> = path().optional(),
-        /// Socket of `darner unpacker`, which has the runtime pull for `darner preheat --unpack`.
+        /// Socket of `darner unpacker`, for `darner preheat --unpack`.
         unpacker: PathBuf = path().or(crate::unpacker::SOCKET),
-        /// Socket of `darner fast-unpack`, which unpacks layers for containerd while they download. The chart's
-        /// `fastUnpack.enabled` and `darner setup --fast-unpack` set it.
+        /// Socket of `darner fast-unpack`, which unpacks containerd's layers during download. Set by the chart's
+        /// `fastUnpack.enabled` and `darner setup --fast-unpack`.
         fast_unpack: Option<PathBuf> = path().optional(),
     }
 
     /// `[store]`
     struct StoreSettings {
-        /// Disk space for public and private content together. Default: half of the free space, where content of the
-        /// store counts as free; at most 100 GiB.
+        /// Disk space for public and private content. Default: half the free space, counting the store as free; at most
+        /// 100 GiB.
         capacity: Option<u64> = reading(Size, parse::size).optional(),
-        /// Separate disk space for private content, which leaves all of `capacity` to public content; `0` stores no
-        /// private content.
+        /// Separate space for private content, outside `capacity`; `0` stores none.
         private_capacity: Option<u64> = reading(Size, parse::size_or_zero).optional(),
-        /// Percent of the disk to keep free for other programs. The stores evict everything for it, imports and files
-        /// with a TTL last. Default: 20 on a disk of the kubelet or of `runtime_content`, and for a mirror in a pod;
-        /// elsewhere about 5, and imports and files with a TTL stay. Imported images may take 4.5 points of it.
+        /// Percentage of the disk kept free by eviction. Imports and files with a TTL go last, and stay with the
+        /// default of 5. Imports may use 4.5 points of it. Default: 20 for mirror pods and on the disk of the kubelet
+        /// or `runtime_content`; else about 5.
         keep_free: Option<u32> = value(Number, |item| parse::percent(item, 0..=90)).optional(),
         // Disks corrupt data over years, not days.
-        /// How often all content is read again and compared with its digest. Corrupt content is quarantined and fetched
-        /// again. `"0s"` turns this off.
+        /// How often all digests are verified; `"0s"` never. Corrupt content is quarantined and fetched again.
         scrub_every: Duration = time(parse::long_duration).or("7days"),
         // A disk that reads 500 MB/s reads two terabytes within a day.
-        /// Most time to spend on that, in percent.
+        /// Maximum percentage of time spent scrubbing.
         scrub_share: u32 = number(1..=100).or(5),
-        /// Content folder of the container runtime on this node, such as
-        /// `"/var/lib/containerd/io.containerd.content.v1.content"`. Other nodes get images from there, and the store
-        /// keeps no second copy of them. Reading is enough.
+        /// The runtime's content directory, such as `"/var/lib/containerd/io.containerd.content.v1.content"`. Peers are
+        /// served from it, and the store keeps no second copy. Read access suffices.
         runtime_content: Option<PathBuf> = path().optional(),
     }
 
     /// `[limits]`
     #[derive(Default)]
     struct LimitsSettings {
-        /// Pieces sent to other nodes. Default: no limit.
+        /// Bandwidth to peers. Default: unlimited.
         upload: Option<BytesPerSecond> = reading(Rate, parse::rate).optional(),
-        /// Everything received, from other nodes and from registries. Default: no limit.
+        /// Bandwidth from peers and registries. Default: unlimited.
         download: Option<BytesPerSecond> = reading(Rate, parse::rate).optional(),
-        /// Everything received from registries. Default: no limit.
+        /// Bandwidth from registries. Default: unlimited.
         upstream: Option<BytesPerSecond> = reading(Rate, parse::rate).optional(),
     }
 
     /// `[admin]`
     struct AdminSettings {
-        /// Address of health checks and metrics. Default: at 127.0.0.1, port 7430 for a mirror, 7431 for a scheduler,
-        /// 7432 for a manager, 7433 for a controller.
+        /// Listener for health checks and metrics. Default: 127.0.0.1, port 7430 (mirror), 7431 (scheduler), 7432
+        /// (manager) or 7433 (controller).
         listen: SocketAddr = value(Address, parse::socket).or_else(default_admin_address),
     }
 
     /// `[identity]`
     struct IdentitySettings {
-        /// Processes talk in plain text and do not authenticate each other, instead of using mutual TLS. Only for
-        /// networks that you trust.
+        /// Replaces mutual TLS with unauthenticated plain text. Only for trusted networks.
         insecure: bool = boolean().or(false),
-        /// File with a join token, for which the manager issues the first certificate. `darner manager token create`
-        /// makes one.
+        /// Join token for the first certificate, from `darner manager token create`.
         token_file: Option<PathBuf> = path().optional(),
         /// A certificate that the operator provides and renews.
         files: Option<IdentityFiles> = group(identity_files),
         /// The same key as [`IdentityFiles::ca`], which a joining process uses without the other two.
         ca: Option<PathBuf> = path().optional(),
-        /// File with 64 hexadecimal digits, as `openssl rand -hex 32` prints, the same for all processes of a cluster
-        /// without a manager. A process that has them is a member and issues its own certificate.
+        /// Hex key shared by a cluster without a manager. Any process with it is a member and issues its own
+        /// certificate.
         cluster_key as cluster_key_file: Option<Secret> = value(Path, parse::seal_key).optional(),
-        /// Kubernetes Secret with these digits in its key `cluster.key`, `name` or `namespace/name`, instead of
-        /// `cluster_key_file`. The first process creates it. The pod's service account needs the rights to get, create
-        /// and patch `secrets`.
+        /// Alternatively a Kubernetes Secret, `[namespace/]name`, holding it as `cluster.key`. The first process
+        /// creates it. RBAC: get, create and patch `secrets`.
         cluster_key_secret: Option<String> = value(Text, parse::kubernetes_secret).optional(),
     }
 
     /// The keys `certificate`, `key` and `ca` of `[identity]`, which go together.
     struct IdentityFiles {
-        /// Certificate chain (PEM) that you issue and renew yourself; needs `key` and `ca`. Its only URI name is
-        /// `spiffe://<trust domain>/darner/<role>/<node id>`.
+        /// Certificate chain that you issue and renew; needs `key` and `ca`. Its only URI SAN is `spiffe://<trust
+        /// domain>/darner/<role>/<node id>`.
         certificate: PathBuf = path().part(),
-        /// Key of `certificate` (PEM).
+        /// Key of `certificate`.
         key: PathBuf = path().part(),
-        /// Certificate authorities to trust (PEM): those of `certificate`, or the manager's while joining.
+        /// Trusted CAs: those of `certificate`, or the manager's while joining.
         ca: PathBuf = path().part(),
     }
 
     /// `[shutdown]`
     struct ShutdownSettings {
         // As long as Kubernetes gives a container.
-        /// How long requests in progress, and the hand-over of imported images, may go on after the process was asked
-        /// to stop.
+        /// Time to drain requests and hand over imported images.
         grace: Duration = time(parse::duration).or("30s"),
     }
 
     /// `[log]`
     struct LogSettings {
-        /// What is logged, such as `info` or `info,darner_mirror=debug`; also read from `DARNER_LOG`. With
-        /// `info,access=debug` a mirror logs every request.
+        /// Such as `info,darner_mirror=debug`; also read from `DARNER_LOG`. `info,access=debug` logs every request to a
+        /// mirror.
         filter: String = reading(Text, parse::log_filter).or("info"),
-        /// `human` (lines of text), `json` (an object on each line), or `auto`: `human` on a terminal, else `json`.
+        /// `human`, `json` (one object per line), or `auto`: `human` on a terminal, else `json`.
         format: LogFormat = value(Text, parse::log_format).or("auto"),
     }
 }

@@ -54,83 +54,79 @@ settings! {
     /// `[[upstream]]`
     #[derive(PartialEq, Eq)]
     struct UpstreamSettings(role: Role, sources: &Sources) {
-        /// Name of the registry as clients write it, such as `docker.io`. `*` stands for one label, at the beginning
-        /// for one or more: `*.dkr.ecr.us-east-1.amazonaws.com`. At least two labels follow the last `*`. The entry
-        /// then applies to each matching registry without a more specific entry, at `https://` and its own name. `*`
-        /// alone stands for every registry that clients name.
+        /// Registry name as clients write it, or a wildcard such as `*.example.com`. `*` matches one label, or at the
+        /// start one or more; at least two labels must follow. `*` alone matches every registry. The most specific
+        /// entry applies.
         name: RegistryPattern = value(Text, parse::named).required(),
         // Valid, and without a trailing slash.
-        /// Address of the registry: `https://host[:port][/prefix]`, or `http://`. `/v2/` is added to the path unless
-        /// the path contains it, as in `https://harbor.example/v2/hubproxy`. Not for a name with `*`. Default: that of
-        /// a built-in registry; required for others.
+        /// `http[s]://host[:port][/prefix]`. `/v2/` is appended unless present, as in
+        /// `https://harbor.example/v2/hubproxy`. Not for wildcards, which use `https://` and the registry's name.
+        /// Default: required unless built in.
         url: String = value(Text, parse::registry_url)
             .refused_if(is_pattern(&name), NOT_FOR_PATTERNS)
             .or_else(|section| default_url(section, &name)),
-        /// For a name with `*`: its registries may be in private networks. A registry that is named in full always may.
-        /// Default: only those of ECR, Artifact Registry and ACR may.
+        /// Lets a wildcard match registries in private networks. Exact names always may. Default: only ECR, Artifact
+        /// Registry and ACR.
         private: Option<bool> = boolean().refused_if(!is_pattern(&name), ONLY_FOR_PATTERNS).optional(),
-        /// Other registries with the same content, tried in this order before `url`; at most four. One that fails is
-        /// skipped for a while. Clients' credentials are never sent to them.
+        /// Up to four equivalent registries, tried in order before `url`, with backoff after failures. They never
+        /// receive clients' credentials.
         mirrors: Vec<String> = value(List, mirrors).refused_if(is_pattern(&name), NOT_FOR_PATTERNS).or_empty(),
-        /// Address of the registry's token service if that is on another host, such as `https://gitlab.example`. The
-        /// mirror's own credentials are sent there too. Public images and clients' logins need no such setting.
-        /// Default: that of a built-in registry.
+        /// URL of a token service on another host, which then receives the mirror's own credentials. Public images and
+        /// clients' credentials work without it. Default: a built-in registry's own.
         token_service: Option<String> = value(Text, parse::registry_url).optional(),
-        /// File with the certificate authorities to trust instead of the system's (PEM).
+        /// CA certificates that replace the system's.
         ca_file: Option<PathBuf> = value(Path, authorities).optional(),
-        /// Client certificate for this registry (PEM); needs `client_key_file`. No other host gets it.
+        /// Client certificate, sent only to this registry; needs `client_key_file`.
         client_cert_file: Option<PathBuf> = value(Path, client_certificate).needs("client_key_file").optional(),
-        /// Key of `client_cert_file` (PEM).
+        /// Key of `client_cert_file`.
         client_key_file: Option<PathBuf> = value(Path, |item| client_key(item, client_cert_file.clone().flatten()))
             .needs("client_cert_file")
             .optional(),
         /// For reading public content; they never replace a client's own right to read.
         credentials: Option<Credentials> = group(Credentials::read),
-        /// File with credentials by host, as Docker's `config.json` or Kubernetes' `.dockerconfigjson`; it may name
-        /// credential helpers. Read again whenever credentials are needed.
+        /// Docker `config.json` or Kubernetes `.dockerconfigjson`, which may name credential helpers. Reread on each
+        /// use.
         credentials_file: Option<PathBuf> = value(Path, existing).optional(),
-        /// Program that returns credentials, without `docker-credential-` in front, such as `ecr-login`.
+        /// Helper name without `docker-credential-`, such as `ecr-login`.
         credential_helper: Option<String> = value(Text, helper).optional(),
-        /// Takes credentials for ECR, Artifact Registry or ACR from the identity of this pod or machine in its cloud.
-        /// Not for a name with `*`.
+        /// Authenticates to ECR, Artifact Registry or ACR with the pod's or machine's cloud identity. Not for
+        /// wildcards.
         cloud_identity: Option<CloudVariables> = value(Boolean, |item| cloud_identity(item, &name, sources)).or(false),
-        /// Private repositories that every client of this node may read, with the credentials of this entry, such as
-        /// `["team/app", "shared/*"]`; `*` stands for any text. For `huggingface.co` they are models, such as
-        /// `team/model`, and `datasets/team/data`. Not for a name with `*`.
+        /// Private repositories that every client of this node may read with this entry's credentials: `["team/app",
+        /// "shared/*"]`. For `huggingface.co`: `team/model` or `datasets/team/data`. Not for wildcard registries.
         open_repositories: Vec<String> = value(List, |item| repository_patterns(item, &name))
             .refused_if(is_pattern(&name), NAME_IN_FULL)
             .or_empty(),
-        /// Private content of this registry stays on the node that read it, so every node reads it from the registry.
+        /// Disables P2P sharing of private content, so every node reads it upstream.
         keep_private_on_node: bool = boolean().or(false),
         /// Has no effect: no credential of a client leaves its node.
         seeds_see_passwords: bool = boolean().or(false),
-        /// How long the registry's answer for a tag is cached. With `"0s"` a pull sees every push that has ended before
-        /// it. That a tag does not exist is never cached. Default: `"0s"`; for `huggingface.co` `"60s"`.
+        /// How long a resolved tag is cached. With `"0s"` a pull sees every completed push. Missing tags are never
+        /// cached. Default: `"0s"`; for `huggingface.co` `"60s"`.
         tag_ttl: Duration = time(parse::duration).or_else(|_| name.as_ref().map(default_tag_ttl)),
-        /// How long a tag is served, with a `Warning` header, while the registry is unreachable; at most a year. Public
-        /// content is served by digest as long, and for at least a day.
+        /// How long stale tags are served in an outage, with a `Warning` header. Public content is served by digest as
+        /// long, and at least a day.
         tag_stale: Duration = time(parse::duration).or("24h"),
-        /// How long public content is served, with a `Warning` header, after the registry last had it; at most a year.
-        /// Only content that the cluster holds. Not for registries that answer 404 for private content.
+        /// How long cached public content is served, with a `Warning` header, after the registry last had it. Not for
+        /// registries that answer 404 for private content.
         keep_removed: Duration = time(parse::long_duration).or("0s"),
-        /// The registry always has public content, and shows every account the same public images. So one anonymous
-        /// check of a tag stands for all clients. If the registry refuses all anonymous requests, it counts as
-        /// unreachable, and public images do not become private. Default: `false`; for `docker.io` `true`.
+        /// The registry always has public images, identical for all accounts, so one anonymous tag check serves all
+        /// clients. Refusal of all anonymous requests counts as an outage, and images stay public. Default: `false`;
+        /// for `docker.io` `true`.
         public_registry: bool = boolean().or_else(|_| name.as_ref().map(is_public_registry)),
-        /// The most connections to this registry and its storage at once. Large layers get five eighths of them, and
-        /// use several only if that is faster. Default: `64`; for a seed `128`.
+        /// Connections to this registry and its storage. Large layers get five eighths, and use several only if faster.
+        /// Default: `64`; for a seed `128`.
         max_connections: usize = number(1..=MAX_CONNECTIONS).or_else(|_| Some(default_connections(role))),
-        /// The registry is unreachable if none of its addresses accepts a TCP connection within this time. The name
-        /// look-up and TLS have time of their own.
+        /// The registry is unreachable if no address accepts TCP within this time, excluding DNS and TLS.
         connect_timeout: Duration = time(parse::nonzero_duration).or("3s"),
     }
 
     /// A user name and password for an upstream.
     #[derive(PartialEq, Eq)]
     struct Credentials {
-        /// User name for this registry; needs `password_file`.
+        /// Registry user; needs `password_file`.
         username: String = value(Text, username).needs("password_file").part(),
-        /// File with the password; white space at its end is ignored. Read again whenever the password is needed.
+        /// The password; trailing whitespace is ignored. Reread on each use.
         password_file: PathBuf = value(Path, secret).needs("username").part(),
     }
 }
