@@ -36,6 +36,17 @@ pub(super) enum RuntimeVerdict {
     Bypassed(String),
 }
 
+/// What the node's behaviour has made of the guess.
+enum GuessState<'a> {
+    /// The settings say nothing against the use of the mirror.
+    Absent,
+    /// The runtime has asked the mirror since, and has pulled nothing without it.
+    Refuted,
+    /// Younger than [`SETTLING_TIME`].
+    Settling,
+    Settled(&'a NodeBypass),
+}
+
 impl NodeEvidence {
     pub(super) fn set_guess(&mut self, guess: Option<NodeBypass>, now: SystemTime) {
         self.was_right |= guess.is_none();
@@ -47,22 +58,27 @@ impl NodeEvidence {
     pub(super) fn runtime(&self, requests: &RuntimeRequests, now: SystemTime) -> RuntimeVerdict {
         let is_silent_since = |time: SystemTime| requests.last() < Some(time);
         let missed: Vec<_> = self.missed(requests).collect();
-        let is_observed = missed.iter().any(|(_, time)| is_silent_since(*time));
-        let standing = self
-            .guess
-            .as_ref()
-            .filter(|(guess, since)| guess.is_partial || is_observed || is_silent_since(*since));
-        let is_refuted = self.guess.is_some() && standing.is_none();
-        match standing {
-            Some((guess, since)) if *since + SETTLING_TIME <= now => {
-                RuntimeVerdict::Bypassed(guess.to_string())
+        let has_bypassed = missed.iter().any(|(_, time)| is_silent_since(*time));
+        let guess = match &self.guess {
+            None => GuessState::Absent,
+            // A request says nothing against a guess about only some registries.
+            Some((guess, since))
+                if !guess.is_partial && !has_bypassed && !is_silent_since(*since) =>
+            {
+                GuessState::Refuted
             }
-            _ if is_observed => RuntimeVerdict::Bypassed(format!(
+            Some((_, since)) if now < *since + SETTLING_TIME => GuessState::Settling,
+            Some((guess, _)) => GuessState::Settled(guess),
+        };
+        match guess {
+            GuessState::Settled(guess) => RuntimeVerdict::Bypassed(guess.to_string()),
+            _ if has_bypassed => RuntimeVerdict::Bypassed(format!(
                 "the node has pulled images of {} without asking the mirror. {}",
                 some_of(missed.iter().map(|(registry, _)| *registry)),
                 self.advice
             )),
-            _ if self.was_right || is_refuted => RuntimeVerdict::Used,
+            GuessState::Refuted => RuntimeVerdict::Used,
+            _ if self.was_right => RuntimeVerdict::Used,
             _ => RuntimeVerdict::Unchecked,
         }
     }
