@@ -16,7 +16,6 @@ use std::path::Path;
 use darner_service::kubernetes::NodeStatus;
 
 mod fallback;
-mod finding;
 mod proxies;
 mod runtimes;
 mod snapshotters;
@@ -25,7 +24,7 @@ mod unpacking;
 
 use crate::host::HostRoot;
 use crate::options::SetupOptions;
-pub use finding::{Finding, Level};
+pub use darner_api::finding::{Finding, Level};
 pub use tls::RuntimeTls;
 pub use unpacking::suggest_fast_unpack;
 

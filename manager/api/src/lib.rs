@@ -7,6 +7,7 @@
 //! The doc comments of the types are the descriptions in `docs/reference/openapi.json`.
 
 pub mod clusters;
+pub mod finding;
 pub mod images;
 pub mod imports;
 pub mod jobs;

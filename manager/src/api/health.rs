@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use darner_api::finding::{Finding, Level};
 use darner_api::members::NodePresence;
-use darner_api::overview::{HealthProblem, Severity};
 use darner_api::pulls::views::count_text;
 use darner_proto::id::{Role, has_temporary_volume};
 use darner_proto::imports::some_names;
@@ -50,34 +50,6 @@ struct HealthFacts {
     ineffective_rules: Vec<(String, Invalid)>,
 }
 
-/// A problem with its labels in the metrics.
-#[derive(Debug)]
-pub(crate) struct ClusterProblem {
-    pub(crate) shown: HealthProblem,
-    /// Alerts select by it, so the values stay.
-    kind: &'static str,
-    /// Validated names of nodes, registries or clusters.
-    subjects: Vec<String>,
-}
-
-impl ClusterProblem {
-    fn about(mut self, subjects: impl IntoIterator<Item = impl ToString>) -> Self {
-        self.subjects
-            .extend(subjects.into_iter().map(|it| it.to_string()));
-        self
-    }
-
-    fn next(mut self, next: impl Into<String>) -> Self {
-        self.shown.next = Some(next.into());
-        self
-    }
-
-    fn page(mut self, page: impl Into<String>) -> Self {
-        self.shown.page = Some(page.into());
-        self
-    }
-}
-
 impl HealthFacts {
     fn new(membership: &MembershipState, visibility: Visibility) -> Self {
         let mut ineffective_rules = membership.clusters().ineffective_rules().to_vec();
@@ -121,22 +93,8 @@ impl NodeCount {
     }
 }
 
-fn problem(severity: Severity, kind: &'static str, what: impl Into<String>) -> ClusterProblem {
-    let shown = HealthProblem {
-        severity,
-        what: what.into(),
-        next: None,
-        page: None,
-    };
-    ClusterProblem {
-        shown,
-        kind,
-        subjects: Vec::new(),
-    }
-}
-
 /// Everything that an operator should know, the worst first.
-pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem> {
+pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
     let facts = api
         .members
         .with_state(|it| HealthFacts::new(it, visibility));
@@ -152,7 +110,7 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
             "nodes know imports or removals that this manager lacks, so new nodes may pull other images: {unconfirmed}"
         );
         let next = "list them with darner images recover --dry-run, and take them back with darner images recover";
-        problems.push(problem(Severity::Degraded, "unknown_imports", what).next(next));
+        problems.push(Finding::warning("unknown_imports", "", what).fix(next));
     }
     problems.extend(facts.ineffective_rules.iter().map(|(cluster, rule)| {
         let what = format!("a rule of cluster {cluster} has no effect: {rule}");
@@ -160,7 +118,7 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
             "blocked" => format!("remove it: darner cluster block {cluster} NAME --undo"),
             _ => format!("remove it: darner cluster registry {cluster} NAME --remove"),
         };
-        let note = problem(Severity::Note, "ineffective_rule", what).next(next);
+        let note = Finding::note("ineffective_rule", "", what).fix(next);
         note.page(format!("/clusters/{cluster}"))
     }));
     if facts.nodes.elsewhere > 0 {
@@ -171,8 +129,8 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
         );
         let next = "darner savings, pulls and disk cover all nodes";
         problems.push(
-            problem(Severity::Note, "other_managers", what)
-                .next(next)
+            Finding::note("other_managers", "", what)
+                .fix(next)
                 .page("/savings"),
         );
     }
@@ -185,31 +143,31 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
             latest.last_refusal.as_deref().unwrap_or_default()
         );
         let next = "darner nodes --sites shows the last refusal of each site";
-        problems.push(problem(Severity::Note, "refused_sites", what).next(next));
+        problems.push(Finding::note("refused_sites", "", what).fix(next));
     }
     let jobs = api.jobs.running();
     if jobs >= MAX_RUNNING {
         let what = format!("{jobs} jobs are running, which is the maximum");
-        problems.push(problem(Severity::Note, "most_jobs", what).page("/jobs"));
+        problems.push(Finding::note("most_jobs", "", what).page("/jobs"));
     }
     let losses = [
         api.is_temporary.then_some("the manager has no volume: a new pod loses accounts, tokens, rules, jobs and the list of imports"),
         facts.has_temporary_seeds.then_some("seeds have no volume: a new pod reads its layers again"),
     ];
     problems.extend(losses.into_iter().flatten().map(|what| {
-        problem(Severity::Note, "no_volume", what)
-            .next("add volumes with the chart's persistence.storageClass: docs/how-to/kubernetes.md#storage")
+        Finding::note("no_volume", "", what)
+            .fix("add volumes with the chart's persistence.storageClass: docs/how-to/kubernetes.md#storage")
     }));
     if api.authority.is_none() {
         let what = "INSECURE: processes communicate in plain text and without authentication ([identity] insecure = true)";
-        problems.push(problem(Severity::Note, "insecure", what).page("/settings"));
+        problems.push(Finding::note("insecure", "", what).page("/settings"));
     }
-    problems.sort_by_key(|problem| std::cmp::Reverse(problem.shown.severity));
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
     problems
 }
 
 /// What members lack by their own judgement, the most frequent first.
-fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = ClusterProblem> {
+fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
     shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
     let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
@@ -222,13 +180,11 @@ fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = ClusterProble
             [one] if one.role != Role::Scheduler => format!("/nodes/{}", one.id),
             _ => "/nodes".to_owned(),
         };
-        problem(Severity::Degraded, "process_degraded", what)
-            .about(members.iter().map(|it| &it.id))
-            .page(page)
+        Finding::warning("process_degraded", subject(members), what).page(page)
     })
 }
 
-fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
+fn member_problems(facts: &HealthFacts) -> Vec<Finding> {
     let NodeCount { up, away, down, .. } = &facts.nodes;
     let mut problems = Vec::new();
     if *up == 0 {
@@ -244,8 +200,8 @@ fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
             )
         };
         problems.push(
-            problem(Severity::Down, "no_node", what)
-                .next(next)
+            Finding::failure("no_node", "", what)
+                .fix(next)
                 .page("/nodes"),
         );
     }
@@ -253,9 +209,9 @@ fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
         "away, as in a restart; after {} minutes that counts as down",
         RESTART_MS / 60_000
     );
-    for (nodes, severity, kind, state) in [
-        (down, Severity::Degraded, "node_down", "down"),
-        (away, Severity::Note, "node_away", &*restart),
+    for (nodes, level, kind, state) in [
+        (down, Level::Warning, "node_down", "down"),
+        (away, Level::Note, "node_away", &*restart),
     ] {
         let (verb, id) = match &nodes[..] {
             [] => continue,
@@ -269,9 +225,8 @@ fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
         let next =
             format!("start the node again, or if it has left for good: darner nodes rm {id}");
         problems.push(
-            problem(severity, kind, what)
-                .about(nodes.iter().map(|it| &it.id))
-                .next(next)
+            Finding::new(level, kind, subject(nodes), what)
+                .fix(next)
                 .page("/nodes?order=state"),
         );
     }
@@ -279,8 +234,8 @@ fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
         let what = "no scheduler is up: nodes read from registries by themselves";
         let next = "start one: darner scheduler";
         problems.push(
-            problem(Severity::Degraded, "no_scheduler", what)
-                .next(next)
+            Finding::warning("no_scheduler", "", what)
+                .fix(next)
                 .page("/nodes"),
         );
     }
@@ -289,19 +244,17 @@ fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
             let what = format!(
                 "cluster {name} has no scheduler of its own: its nodes keep using those they knew"
             );
-            problem(Severity::Degraded, "no_scheduler", what)
-                .about([name])
-                .page(format!("/clusters/{name}"))
+            Finding::warning("no_scheduler", name, what).page(format!("/clusters/{name}"))
         }));
     }
     if facts.seeds == 0 && *up > 1 {
         let what = "no seed: ordinary mirrors read from registries for one another";
-        problems.push(problem(Severity::Note, "no_seed", what).page("/nodes"));
+        problems.push(Finding::note("no_seed", "", what).page("/nodes"));
     }
     problems
 }
 
-fn registry_problems(board: &CounterBoard, now: i64) -> Vec<ClusterProblem> {
+fn registry_problems(board: &CounterBoard, now: i64) -> Vec<Finding> {
     let quotas = board.quotas();
     let now = u64::try_from(now).unwrap_or(0) / 1000;
     let mut problems = Vec::new();
@@ -316,22 +269,22 @@ fn registry_problems(board: &CounterBoard, now: i64) -> Vec<ClusterProblem> {
                 Some((node, error)) => format!("run darner doctor on {node}, which reports: {}", error.message),
                 None => "run darner doctor on a node: it says whether the registry answers, and what it answers".to_owned(),
             };
-            problem(Severity::Degraded, "registry_fails", what).next(next)
+            Finding::warning("registry_fails", registry.as_str(), what).fix(next)
         } else if quota.quiet_until > now {
             let until = crate::users::clock(quota.quiet_until * 1000);
             let what = format!("{registry} limits requests until {until} UTC or later");
-            problem(Severity::Degraded, "registry_limits", what)
-                .next("give the seeds an account of the registry, which has a higher limit")
+            Finding::warning("registry_limits", registry.as_str(), what)
+                .fix("give the seeds an account of the registry, which has a higher limit")
         } else if quota.remaining == Some(0) {
             let until = quota.resets_at.map(|at| crate::users::clock(at * 1000));
             let until = until.map_or_else(String::new, |at| format!(" until {at} UTC"));
             let what = format!("the rate limit of {registry} is used up{until}");
-            problem(Severity::Degraded, "registry_limits", what)
-                .next("give the seeds an account of the registry, which has a higher limit")
+            Finding::warning("registry_limits", registry.as_str(), what)
+                .fix("give the seeds an account of the registry, which has a higher limit")
         } else {
             continue;
         };
-        problems.push(what.about([registry]).page("/upstreams"));
+        problems.push(what.page("/upstreams"));
     }
     problems
 }
@@ -348,6 +301,10 @@ pub(crate) fn unscheduled(membership: &MembershipState) -> Vec<String> {
         names.remove(name);
     }
     names.into_iter().map(str::to_owned).collect()
+}
+
+fn subject<'a>(members: impl IntoIterator<Item = &'a MemberKey>) -> String {
+    Vec::from_iter(members.into_iter().map(|it| it.id.as_str())).join(" ")
 }
 
 /// Names some of the members and counts the others.

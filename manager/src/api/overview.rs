@@ -266,7 +266,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
                 unscheduled(membership),
             )
         });
-    let problems = Vec::from_iter(problems(api, visibility).into_iter().map(|it| it.shown));
+    let problems = Vec::from_iter(problems(api, visibility).into_iter().map(Into::into));
     let nodes = api.members.with_state(NodeCount::new);
     let sites = api.sites.sums(now_ms());
     api.counters.with_state(|board| {

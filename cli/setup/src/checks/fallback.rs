@@ -5,7 +5,7 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::finding::Finding;
+use super::Finding;
 use super::runtimes::address;
 use crate::plan::HostView;
 use crate::runtimes::containerd::{self, HOSTS_FILE};

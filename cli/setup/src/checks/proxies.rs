@@ -7,7 +7,7 @@ use std::path::Path;
 
 use ipnet::IpNet;
 
-use super::finding::Finding;
+use super::Finding;
 use super::runtimes::address;
 use crate::host::HostRoot;
 use crate::runtimes::{RuntimeFamily, docker};

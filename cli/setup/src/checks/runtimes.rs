@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use darner_service::kubernetes::NodeStatus;
 use darner_service::telemetry::with_causes;
 
-use super::finding::Finding;
+use super::Finding;
 use super::{fallback, proxies};
 use crate::bypass::why_node_bypasses;
 use crate::host::{HostRoot, ProgramVersion};

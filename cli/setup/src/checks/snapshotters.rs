@@ -5,7 +5,7 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::finding::Finding;
+use super::Finding;
 use super::proxies;
 use super::runtimes::address;
 use crate::host::HostRoot;

@@ -1,6 +1,6 @@
 //! Says what this host's containerd could gain when it unpacks layers.
 
-use super::finding::Finding;
+use super::Finding;
 use crate::ContainerdPullSettings;
 use crate::host::{HostRoot, ProgramVersion};
 

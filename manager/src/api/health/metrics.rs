@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use darner_api::overview::Severity;
+use darner_api::finding::Level;
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -36,15 +36,14 @@ pub(crate) fn export(api: &Arc<Api>, metrics: &MetricsRegistry) {
             .upgrade()
             .map(|api| super::problems(&api, Visibility::Public));
         let problems = problems.into_iter().flatten();
-        for mut problem in problems.filter(|it| it.shown.severity > Severity::Note) {
-            if problem.subjects.is_empty() {
-                problem.subjects.push(String::new());
-            }
-            for subject in problem.subjects.into_iter().take(MAX_SUBJECTS) {
-                let kind = problem.kind;
-                series
-                    .get_or_create(&ProblemLabels { kind, subject })
-                    .set(1);
+        for problem in problems.filter(|it| it.level > Level::Note) {
+            // A problem without a subject gets one series, with an empty label.
+            for subject in problem.subject.split(' ').take(MAX_SUBJECTS) {
+                let labels = ProblemLabels {
+                    kind: problem.check,
+                    subject: subject.to_owned(),
+                };
+                series.get_or_create(&labels).set(1);
             }
         }
     });

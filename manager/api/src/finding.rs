@@ -1,10 +1,15 @@
-//! One line of the doctor's report.
+//! The result of a check of health, on a host or in the manager.
+//!
+//! `darner doctor` prints findings, and the manager exports its own for alerts. `darner status` and the console get them
+//! in the API's form, [`HealthProblem`].
 
 use std::fmt;
 
 use serde::Serialize;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+use crate::overview::{HealthProblem, Severity};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
     Ok,
@@ -18,18 +23,21 @@ pub enum Level {
 /// The result of one check, with a fix if there is one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// The check's name; stable across versions.
+    /// The check's name; stable across versions, since scripts and alerts select by it.
     pub check: &'static str,
-    /// The item checked, if the check covers several.
+    /// The item checked, if the check covers several. The manager lists validated names, separated by spaces.
     pub subject: String,
     pub level: Level,
     pub found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
+    /// The path of the console's page about it.
+    #[serde(skip)]
+    pub page: Option<String>,
 }
 
 impl Finding {
-    fn new(
+    pub fn new(
         level: Level,
         check: &'static str,
         subject: impl Into<String>,
@@ -41,6 +49,7 @@ impl Finding {
             level,
             found: found.into(),
             fix: None,
+            page: None,
         }
     }
 
@@ -72,6 +81,26 @@ impl Finding {
         Self {
             fix: Some(fix.into()),
             ..self
+        }
+    }
+
+    pub fn page(mut self, page: impl Into<String>) -> Self {
+        self.page = Some(page.into());
+        self
+    }
+}
+
+impl From<Finding> for HealthProblem {
+    fn from(finding: Finding) -> Self {
+        Self {
+            severity: match finding.level {
+                Level::Ok | Level::Note => Severity::Note,
+                Level::Warning => Severity::Degraded,
+                Level::Failure => Severity::Down,
+            },
+            what: finding.found,
+            next: finding.fix,
+            page: finding.page,
         }
     }
 }
