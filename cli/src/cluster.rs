@@ -46,11 +46,13 @@ mod tokens;
 mod triggers;
 mod users;
 mod waiting;
+mod with_json;
 
 pub(crate) use login::{LoginArgs, read_new_password};
 pub(crate) use logout::LogoutArgs;
 pub(crate) use output::OutputFlags;
 pub(crate) use tokens::{JoinTokenOutput, LOCAL_JOIN_TOKENS};
+pub(crate) use with_json::WithJson;
 
 use client::{ClientError, ManagerApiClient};
 use collection::ApiSession;

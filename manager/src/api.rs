@@ -88,7 +88,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The OpenAPI description. `tests::description` derives it from the handlers' `utoipa` attributes, which are compiled for
 /// tests only.
-const DESCRIPTION: &str = include_str!("../../docs/reference/openapi.json");
+static DESCRIPTION: &str = darner_api::schema::OPENAPI;
 
 /// The state of all handlers.
 #[derive(Debug, Clone)]

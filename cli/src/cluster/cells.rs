@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytesize::ByteSize;
-use darner_api::ApiJson;
 use darner_api::images::ImageSummary;
 use darner_api::plan::JobPlan;
 use darner_proto::hub::Revision;
@@ -15,12 +14,8 @@ pub(super) use darner_service::printable::printable;
 /// Digits of a short digest, as in Docker.
 const SHORT_DIGEST: usize = 12;
 
-pub(super) fn with_spaces(list: &ApiJson<Vec<String>>) -> String {
-    list.texts().join(" ")
-}
-
-pub(super) fn with_commas(list: &ApiJson<Vec<String>>) -> String {
-    list.texts().join(",")
+pub(super) fn optional(value: &Option<impl ToString>) -> String {
+    value.as_ref().map(ToString::to_string).unwrap_or_default()
 }
 
 /// `text` if the condition holds, else nothing.
@@ -29,42 +24,38 @@ pub(super) fn text_if(condition: bool, text: &str) -> String {
 }
 
 /// `KEY=VALUE` for each entry of an object.
-pub(super) fn label_pairs(labels: &ApiJson<BTreeMap<String, String>>) -> Vec<String> {
-    let labels = labels.get().into_iter().flatten();
-    let pairs = labels.map(|(key, value)| format!("{key}={value}"));
+pub(super) fn label_pairs(labels: &BTreeMap<String, String>) -> Vec<String> {
+    let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
     pairs.collect()
 }
 
-pub(super) fn labels(labels: &ApiJson<BTreeMap<String, String>>) -> String {
+pub(super) fn labels(labels: &BTreeMap<String, String>) -> String {
     label_pairs(labels).join(",")
 }
 
 /// `registry/repository:tag` for each tag of an image; without tags, `registry/repository@digest`.
-pub(super) fn tagged_names(image: &ApiJson<ImageSummary>) -> Vec<String> {
-    let repository = image.repository().text();
+pub(super) fn tagged_names(image: &ImageSummary) -> Vec<String> {
+    let repository = &image.repository;
     let with_tag = |tag| format!("{repository}:{tag}");
-    match image.tags().texts().as_slice() {
-        [] => vec![format!("{repository}@{}", image.digest().text())],
+    match image.tags.as_slice() {
+        [] => vec![format!("{repository}@{}", image.digest)],
         tags => tags.iter().map(with_tag).collect(),
     }
 }
 
 /// The job's images and files, in the order in which its items index them.
-pub(super) fn content_names(
-    images: &ApiJson<Vec<String>>,
-    files: &ApiJson<Vec<String>>,
-) -> Vec<String> {
-    let names = images.texts().into_iter().chain(files.texts());
-    names.map(|name| familiar(&name)).collect()
+pub(super) fn content_names(images: &[String], files: &[String]) -> Vec<String> {
+    let names = images.iter().chain(files);
+    names.map(|name| familiar(name)).collect()
 }
 
-pub(super) fn content_cell(plan: &ApiJson<JobPlan>) -> String {
-    content_names(&plan.images(), &plan.files()).join(" ")
+pub(super) fn content_cell(plan: &JobPlan) -> String {
+    content_names(&plan.images, &plan.files).join(" ")
 }
 
 /// The target nodes, and whether they unpack.
-pub(super) fn target(to: &ApiJson<String>, unpack: &ApiJson<bool>) -> String {
-    to.text() + &text_if(unpack.is(true), "+unpack")
+pub(super) fn target(to: &str, unpack: bool) -> String {
+    to.to_owned() + &text_if(unpack, "+unpack")
 }
 
 /// A model's name as `hf://…`. Other names are unchanged.
@@ -75,12 +66,12 @@ fn familiar(name: &str) -> String {
 }
 
 /// `part/whole`, from two fields of an item.
-pub(super) fn fraction<N>(part: &ApiJson<N>, whole: &ApiJson<N>) -> String {
-    format!("{}/{}", part.raw(), whole.raw())
+pub(super) fn fraction<N: std::fmt::Display>(part: N, whole: N) -> String {
+    format!("{part}/{whole}")
 }
 
-pub(super) fn bytes(count: Option<u64>) -> String {
-    number(count, |count| ByteSize::b(count).to_string())
+pub(super) fn bytes(count: impl Into<Option<u64>>) -> String {
+    number(count.into(), |count| ByteSize::b(count).to_string())
 }
 
 pub(super) fn speed(rate: Option<u64>) -> String {
@@ -91,25 +82,25 @@ pub(super) fn seconds(seconds: Option<u32>) -> String {
     number(seconds.map(u64::from), |seconds| format!("{seconds}s"))
 }
 
-pub(super) fn percent(ratio: Option<f64>) -> String {
-    ratio.map_or_else(String::new, |ratio| format!("{:.0} %", ratio * 100.0))
+pub(super) fn percent(ratio: f64) -> String {
+    format!("{:.0} %", ratio * 100.0)
 }
 
 /// A Unix time in milliseconds, in RFC 3339.
-pub(super) fn time(ms: Option<u64>) -> String {
+pub(super) fn time(ms: impl TryInto<u64>) -> String {
     // Later times have no four-digit year, and `humantime` cannot format them.
     const MAX_MS: u64 = 253_402_300_799_000;
-    number(ms, |ms| {
+    number(ms.try_into().ok(), |ms| {
         let at = UNIX_EPOCH + Duration::from_millis(ms.min(MAX_MS));
         humantime::format_rfc3339_seconds(at).to_string()
     })
 }
 
 /// The age of a Unix time in milliseconds; 0 means never.
-pub(super) fn ago(ms: Option<u64>) -> String {
-    let Some(ms) = ms.filter(|ms| *ms > 0) else {
+pub(super) fn ago(ms: u64) -> String {
+    if ms == 0 {
         return String::new();
-    };
+    }
     let at = UNIX_EPOCH + Duration::from_millis(ms);
     let age = SystemTime::now().duration_since(at).unwrap_or_default();
     age_in_words(age.as_secs())

@@ -7,16 +7,16 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darner_api::ApiJson;
 use darner_api::name::Name;
 use darner_api::page::List;
-use darner_api::problem::ProblemDocument;
 use darner_service::telemetry::certificate_error;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::login_variables;
+use super::with_json::WithJson;
 use crate::http_clients;
 
 const UNREACHABLE: u8 = 4;
@@ -101,14 +101,6 @@ pub(crate) enum ClientError {
     Usage(String),
     #[error("{0}")]
     Failed(String),
-}
-
-pub(super) fn typed<T: serde::de::DeserializeOwned>(response: Value) -> Result<T, ClientError> {
-    serde_json::from_value(response).map_err(|error| {
-        ClientError::Usage(format!(
-            "the manager's response cannot be read: {error}; use the same version of darner"
-        ))
-    })
 }
 
 /// Refuses an invalid name as the manager would.
@@ -216,25 +208,33 @@ impl ManagerApiClient {
         if status.is_success() {
             return Ok(response);
         }
-        let problem: ApiJson<ProblemDocument> = self.read(response).await.unwrap_or_default();
-        let detail = problem.detail();
-        let detail = detail
-            .raw()
+        let problem: Value = response.json().await.unwrap_or_default();
+        let detail = problem["detail"]
             .as_str()
             .unwrap_or("the manager refuses")
             .to_owned();
         Err(ClientError::Refused { status, detail })
     }
 
-    pub(super) async fn json<T>(&self, request: RequestBuilder) -> Result<ApiJson<T>, ClientError> {
-        let response = self.send(request).await?;
-        self.read(response).await
+    pub(super) async fn json<T: DeserializeOwned>(
+        &self,
+        request: RequestBuilder,
+    ) -> Result<WithJson<T>, ClientError> {
+        let (http, request) = request.build_split();
+        let request = request.map_err(|error| self.unreachable(error))?;
+        let method = request.method().clone();
+        let response = self.send(RequestBuilder::from_parts(http, request)).await?;
+        self.read(&method, response).await
     }
 
-    pub(super) async fn read<T>(&self, response: Response) -> Result<ApiJson<T>, ClientError> {
-        let json = response.json().await;
-        json.map(ApiJson::new)
-            .map_err(|error| self.unreachable(error))
+    pub(super) async fn read<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        response: Response,
+    ) -> Result<WithJson<T>, ClientError> {
+        let path = response.url().path().to_owned();
+        let json = response.json().await.map_err(|it| self.unreachable(it))?;
+        WithJson::parse(method, &path, json)
     }
 
     fn unreachable(&self, error: reqwest::Error) -> ClientError {
@@ -244,23 +244,26 @@ impl ManagerApiClient {
         }
     }
 
-    pub(super) async fn get<T>(&self, path: &str) -> Result<ApiJson<T>, ClientError> {
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<WithJson<T>, ClientError> {
         self.json(self.request(Method::GET, path)).await
     }
 
     /// Every item of a list, page by page. `filter` is the query.
-    pub(super) async fn list<T>(
+    pub(super) async fn list<T: DeserializeOwned>(
         &self,
         path: &str,
         filter: &impl Serialize,
-    ) -> Result<Vec<ApiJson<T>>, ClientError> {
+    ) -> Result<Vec<WithJson<T>>, ClientError> {
         let mut items = Vec::new();
         let mut after: Option<String> = None;
         for _ in 0..MAX_PAGES {
             let request = self.request(Method::GET, path).query(filter);
-            let page: ApiJson<List<T>> = self.json(request.query(&[("after", &after)])).await?;
-            items.extend(page.items().elements());
-            after = page.next().get();
+            let page: WithJson<List<T>> = self.json(request.query(&[("after", &after)])).await?;
+            after.clone_from(&page.next);
+            items.extend(page.into_items());
             if after.is_none() {
                 break;
             }

@@ -3,8 +3,7 @@
 use std::path::Path;
 
 use clap_complete::ArgValueCompleter;
-use darner_api::ApiJson;
-use darner_api::clusters::{ChangedCluster, StoredCluster};
+use darner_api::clusters::StoredCluster;
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
 
@@ -13,41 +12,38 @@ use super::collection::{ApiCollection, ApiSession};
 use super::name_list::read_text;
 use super::table::ColumnFit::{Keep, Shorten};
 use super::table::{CliTable, column};
+use super::with_json::{WithJson, set_field};
 use super::{cells, live_names};
 use crate::run::say;
 
 pub(super) const CLUSTERS: ApiCollection<StoredCluster> = ApiCollection {
     path: "/api/v1/clusters",
     table: CliTable {
-        id: |it| it.name().text(),
+        id: |it| it.name.clone(),
         columns: &[
-            column("NAME", Keep, |it| it.name().text()),
-            column("POSITION", Keep, |it| it.position().text()),
+            column("NAME", Keep, |it| it.name.clone()),
+            column("POSITION", Keep, |it| it.settings.position.to_string()),
             column("NETWORKS", Shorten, |it| {
-                cells::with_spaces(&it.members().networks())
+                it.settings.members.networks.join(" ")
             }),
-            column("HOSTS", Shorten, |it| {
-                cells::with_spaces(&it.members().hosts())
-            }),
+            column("HOSTS", Shorten, |it| it.settings.members.hosts.join(" ")),
             column("LABELS", Shorten, |it| {
-                cells::labels(&it.members().labels())
+                cells::labels(&it.settings.members.labels)
             }),
         ],
     },
 };
 
-/// Changes the writable parts of a cluster.
+/// Changes the writable parts of a cluster. `change` edits JSON, so that the fields of a later manager survive.
 pub(super) async fn edit(
     api: &ApiSession,
     name: &str,
-    change: impl FnOnce(&mut ApiJson<ChangedCluster>),
-) -> Result<ApiJson<StoredCluster>, ClientError> {
-    let body = |stored: ApiJson<StoredCluster>| {
-        let mut cluster = ApiJson::<ChangedCluster>::default();
-        cluster.set(|it| it.position(), stored.position());
-        cluster.set(|it| it.members(), stored.members());
-        cluster.set(|it| it.rules(), stored.rules());
-        change(&mut cluster);
+    change: impl FnOnce(&WithJson<StoredCluster>, &mut Value),
+) -> Result<WithJson<StoredCluster>, ClientError> {
+    let body = |stored: WithJson<StoredCluster>| {
+        let writable = ["position", "members", "rules"];
+        let mut cluster = Value::from_iter(writable.map(|key| (key, stored.json[key].clone())));
+        change(&stored, &mut cluster);
         cluster
     };
     match api.update(&CLUSTERS, name, Method::PUT, body).await {
@@ -67,11 +63,11 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
         clusters.map_err(|why| ClientError::Usage(format!("{}: {why}", file.display())))?;
     let mut applied = Vec::new();
     for mut cluster in clusters {
-        let name = cluster.name().text();
+        let name = cluster["name"].as_str().unwrap_or_default().to_owned();
         // Managers of earlier versions refuse `by`, and the name in a change.
-        cluster.set(|it| it.by(), ApiJson::default());
-        let mut change = ApiJson::<ChangedCluster>::new(cluster.raw().clone());
-        change.set(|it| it.name(), ApiJson::default());
+        set_field(&mut cluster, "/by", Value::Null);
+        let mut change = cluster.clone();
+        set_field(&mut change, "/name", Value::Null);
         let stored = match api.update(&CLUSTERS, &name, Method::PUT, |_| change).await {
             Err(error) if error.is_not_found() => api.create(&CLUSTERS, &cluster).await,
             replaced => replaced,
@@ -83,15 +79,15 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
 }
 
 /// The manager checks all fields but the name, since it may know more of them.
-fn parse(text: &str) -> Result<Vec<ApiJson<ChangedCluster>>, String> {
+fn parse(text: &str) -> Result<Vec<Value>, String> {
     let clusters = documents(text)?
         .into_iter()
         .flat_map(|document| match document {
             Value::Array(clusters) => clusters,
             cluster => vec![cluster],
         });
-    let clusters: Vec<ApiJson<ChangedCluster>> = clusters.map(ApiJson::new).collect();
-    if clusters.iter().all(|it| it.name().get().is_some()) {
+    let clusters: Vec<Value> = clusters.collect();
+    if clusters.iter().all(|it| it["name"].is_string()) {
         Ok(clusters)
     } else {
         Err(
@@ -115,5 +111,7 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
 }
 
 pub(super) fn cluster_names() -> ArgValueCompleter {
-    live_names::ids(&CLUSTERS, |it| it.members().networks().at(0).text())
+    live_names::ids(&CLUSTERS, |it| {
+        cells::optional(&it.settings.members.networks.first())
+    })
 }

@@ -4,15 +4,16 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use darner_api::ApiJson;
-use darner_api::clusters::{ChangedCluster, GivenPasswords, MemberRule, NewCluster, NodeRules};
+use darner_api::clusters::{GivenPasswords, MemberRule, NewCluster, NodeRules};
 use darner_api::overview::Overview;
+use serde_json::{Value, json};
 
 use super::cells::printable;
 use super::client::{ClientError, NO_FILTER, parse_name};
 use super::cluster_document::{CLUSTERS, apply, cluster_names, edit};
 use super::collection::ApiSession;
 use super::paths::OVERVIEW;
+use super::with_json::WithJson;
 use super::{live_names, rules};
 use crate::run::say;
 
@@ -91,11 +92,11 @@ impl ClusterSubcommand {
 
 async fn list(api: &ApiSession) -> Result<(), ClientError> {
     api.print_list(&CLUSTERS, NO_FILTER).await?;
-    let overview: ApiJson<Overview> = api.client.get(OVERVIEW).await?;
-    for name in overview.unscheduled().texts() {
+    let overview: WithJson<Overview> = api.client.get(OVERVIEW).await?;
+    for name in &overview.unscheduled {
         say(format_args!(
             "{} has nodes and no scheduler of its own: they keep using the schedulers that they last had",
-            printable(&name)
+            printable(name)
         ));
     }
     Ok(())
@@ -108,9 +109,9 @@ impl ClusterSetArgs {
             hosts: self.hosts,
             labels: self.labels.into_iter().collect(),
         };
-        let change = |cluster: &mut ApiJson<ChangedCluster>| {
-            cluster.set(|it| it.position(), ApiJson::of(&self.position));
-            cluster.set(|it| it.members(), ApiJson::of(&members));
+        let change = |_: &_, cluster: &mut Value| {
+            cluster["position"] = json!(self.position);
+            cluster["members"] = json!(members);
         };
         let cluster = match edit(api, &self.name, change).await {
             Err(error) if error.is_not_found() => {

@@ -1,12 +1,13 @@
 //! The operations that all collections of the manager's API have in common.
 
-use darner_api::ApiJson;
 use reqwest::{Method, header};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::client::{ClientError, ManagerApiClient, NO_FILTER};
 use super::output::OutputFlags;
 use super::table::ApiTable;
+use super::with_json::WithJson;
 
 /// A kind of item in the API, such as schedules.
 pub(super) struct ApiCollection<T: 'static> {
@@ -36,7 +37,7 @@ pub(super) struct ApiSession {
 
 impl ApiSession {
     /// Prints the items that match `filter`, whose fields are query parameters.
-    pub(super) async fn print_list<T>(
+    pub(super) async fn print_list<T: DeserializeOwned>(
         &self,
         collection: &ApiCollection<T>,
         filter: &impl Serialize,
@@ -46,7 +47,7 @@ impl ApiSession {
         Ok(())
     }
 
-    pub(super) async fn show<T>(
+    pub(super) async fn show<T: DeserializeOwned>(
         &self,
         collection: &ApiCollection<T>,
         id: &str,
@@ -57,7 +58,7 @@ impl ApiSession {
     }
 
     /// As [`Self::show`], where the API has only the list. `kind` is the noun for an item.
-    pub(super) async fn show_from_list<T>(
+    pub(super) async fn show_from_list<T: DeserializeOwned>(
         &self,
         collection: &ApiCollection<T>,
         kind: &str,
@@ -74,38 +75,38 @@ impl ApiSession {
         Ok(())
     }
 
-    pub(super) async fn get<T>(
+    pub(super) async fn get<T: DeserializeOwned>(
         &self,
         collection: &ApiCollection<T>,
         id: &str,
-    ) -> Result<ApiJson<T>, ClientError> {
+    ) -> Result<WithJson<T>, ClientError> {
         self.client.get(&collection.item(id)?).await
     }
 
-    pub(super) async fn create<T, Made>(
+    pub(super) async fn create<T, Made: DeserializeOwned>(
         &self,
         collection: &ApiCollection<T>,
         body: &impl Serialize,
-    ) -> Result<ApiJson<Made>, ClientError> {
+    ) -> Result<WithJson<Made>, ClientError> {
         let request = self.client.request(Method::POST, collection.path);
         self.client.json(request.json(body)).await
     }
 
     /// Reads an item, and sends the body that `change` makes of it. Fails if the item was modified in between.
-    pub(super) async fn update<T, Body: Serialize>(
+    pub(super) async fn update<T: DeserializeOwned, Body: Serialize>(
         &self,
         collection: &ApiCollection<T>,
         id: &str,
         method: Method,
-        change: impl FnOnce(ApiJson<T>) -> Body,
-    ) -> Result<ApiJson<T>, ClientError> {
+        change: impl FnOnce(WithJson<T>) -> Body,
+    ) -> Result<WithJson<T>, ClientError> {
         let (client, path) = (&self.client, collection.item(id)?);
         let response = client.send(client.request(Method::GET, &path)).await?;
         let mut request = client.request(method, &path);
         if let Some(version) = response.headers().get(header::ETAG) {
             request = request.header(header::IF_MATCH, version);
         }
-        let body = change(client.read(response).await?);
+        let body = change(client.read(&Method::GET, response).await?);
         client.json(request.json(&body)).await
     }
 

@@ -1,7 +1,6 @@
 //! `darner disk`: the images, models and files that fill a node's disk.
 
 use clap::{Args, ValueEnum};
-use darner_api::ApiJson;
 use darner_api::pulls::views::{count_text, item_name};
 use darner_proto::id::HostId;
 use darner_proto::pulls::DiskItem;
@@ -12,21 +11,22 @@ use super::output::print_line;
 use super::savings::print_answer;
 use super::table::ColumnFit::{Keep, Omit, Shorten};
 use super::table::{ApiTable, CliTable, column};
+use super::with_json::{WithJson, set_field};
 use super::{ClusterFlags, cells, live_names};
 
 const ITEMS: ApiTable<DiskItem> = CliTable {
     id: name_cell,
     columns: &[
         column("NAME", Shorten, name_cell),
-        column("KIND", Omit, |it| it.kind().text()),
-        column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
-        column("UNIQUE", Omit, |it| cells::bytes(it.unique_bytes().get())),
-        column("LAST USED", Keep, |it| cells::ago(it.last_used_ms().get())),
+        column("KIND", Omit, |it| it.text("/kind")),
+        column("SIZE", Keep, |it| cells::bytes(it.size_bytes)),
+        column("UNIQUE", Omit, |it| cells::bytes(it.unique_bytes)),
+        column("LAST USED", Keep, |it| cells::ago(it.last_used_ms)),
     ],
 };
 
-fn name_cell(item: &ApiJson<DiskItem>) -> String {
-    item_name(&item.name().text(), item.digest().get())
+fn name_cell(item: &WithJson<DiskItem>) -> String {
+    item_name(&item.name, item.digest)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -58,13 +58,13 @@ impl DiskArgs {
             }
             None => self.source.client()?.disk().await?,
         };
-        let mut items = disk.items().elements();
+        let mut items = disk.parts("/items", &disk.usage.items);
         if self.sort == DiskOrder::LastUsed {
-            items.sort_by_cached_key(|item| item.last_used_ms().get());
-            disk.set(|it| it.items(), items.clone().into());
+            items.sort_by_key(|item| item.last_used_ms);
+            set_field(&mut disk.json, "/items", serde_json::json!(items));
         }
-        print_answer(&flags.output, &ITEMS, &disk, &disk.summary(), &items);
-        let left_off = disk.left_off().get().unwrap_or(0);
+        print_answer(&flags.output, &ITEMS, &disk, &disk.summary, &items);
+        let left_off = disk.usage.left_off;
         if flags.output.is_text() && left_off > 0 {
             print_line(&format!(
                 "and {}",

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use darner_api::ApiJson;
 use darner_api::images::{
     ImageBlob, ImageHolder, ImageQuery, ImageSummary, ShownImage, ShownRemoval,
 };
 use darner_proto::hub::Revision;
 use darner_proto::oci::ImageName;
 use reqwest::{Method, StatusCode};
+use serde::de::DeserializeOwned;
 
 use super::cells::{self, printable, short_digest, tagged_names};
 use super::client::{ClientError, NO_FILTER};
@@ -19,6 +19,7 @@ use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::MirrorFlags;
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{ApiTable, CliTable, column};
+use super::with_json::WithJson;
 use super::{ClusterFlags, live_names, paths, terminal};
 use crate::run::say;
 
@@ -29,13 +30,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IMAGES: ApiCollection<ImageSummary> = ApiCollection {
     path: paths::IMAGES,
     table: CliTable {
-        id: |it| it.digest().text(),
+        id: |it| it.digest.clone(),
         columns: &[
             column("IMAGE", Shorten, name_cell),
             column("PLATFORM", Omit, platform),
-            column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
+            column("SIZE", Keep, |it| cells::bytes(it.size_bytes)),
             column("COMPLETE", Keep, complete_cell),
-            column("DIGEST", Keep, |it| it.digest().text()),
+            column("DIGEST", Keep, |it| it.digest.clone()),
         ],
     },
 };
@@ -43,74 +44,69 @@ const IMAGES: ApiCollection<ImageSummary> = ApiCollection {
 const REMOVALS: ApiCollection<ShownRemoval> = ApiCollection {
     path: "/api/v1/removals",
     table: CliTable {
-        id: |it| it.number().text(),
+        id: |it| it.number.to_string(),
         columns: &[
-            column("REMOVAL", Keep, |it| it.number().text()),
+            column("REMOVAL", Keep, |it| it.number.to_string()),
             column("DONE", Keep, |it| {
-                of_all_nodes(&it.done(), &it.cluster_nodes(), &it.nodes())
+                of_all_nodes(it.done, it.cluster_nodes, it.nodes)
             }),
-            column("BY", Shorten, |it| it.by().text()),
-            column("IMAGE", Shorten, |it| it.name().text()),
-            column("DIGEST", Keep, |it| it.digest().text()),
-            column("NOT YET", Below, |it| cells::with_commas(&it.waiting())),
-            column("UNCONFIRMED", Below, |it| it.unconfirmed().text()),
+            column("BY", Shorten, |it| it.by.clone()),
+            column("IMAGE", Shorten, |it| it.name.clone()),
+            column("DIGEST", Keep, |it| it.digest.clone()),
+            column("NOT YET", Below, |it| it.waiting.join(",")),
+            column("UNCONFIRMED", Below, |it| cells::optional(&it.unconfirmed)),
         ],
     },
 };
 
 const HOLDERS: ApiTable<ImageHolder> = CliTable {
-    id: |it| it.node().text(),
+    id: |it| it.node.clone(),
     columns: &[
-        column("NODE", Keep, |it| it.node().text()),
-        column("SEED", Omit, |it| it.seed().text()),
-        column("COMPLETE", Keep, |it| it.complete().text()),
-        column("HELD", Keep, |it| cells::bytes(it.held_bytes().get())),
+        column("NODE", Keep, |it| it.node.clone()),
+        column("SEED", Omit, |it| it.seed.to_string()),
+        column("COMPLETE", Keep, |it| it.complete.to_string()),
+        column("HELD", Keep, |it| cells::bytes(it.held_bytes)),
         column("BLOBS", Keep, |it| {
-            let blobs = it.blobs().elements();
-            let held = blobs.iter().filter(|held| held.is(true));
-            format!("{}/{}", held.count(), blobs.len())
+            let held = it.blobs.iter().filter(|held| **held);
+            cells::fraction(held.count(), it.blobs.len())
         }),
     ],
 };
 
-const BLOBS: ApiTable<ImageBlob> = CliTable {
-    id: |it| it.digest().text(),
+const BLOBS: CliTable<ImageBlob> = CliTable {
+    id: |it| it.digest.clone(),
     columns: &[
-        column("DIGEST", Keep, |it| it.digest().text()),
-        column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
-        column("NODES", Keep, |it| it.nodes().text()),
-        column("CONFIG", Keep, |it| it.config().text()),
+        column("DIGEST", Keep, |it| it.digest.clone()),
+        column("SIZE", Keep, |it| cells::bytes(it.size_bytes)),
+        column("NODES", Keep, |it| it.nodes.to_string()),
+        column("CONFIG", Keep, |it| it.config.to_string()),
     ],
 };
 
-fn of_all_nodes(part: &ApiJson<usize>, all: &ApiJson<usize>, reporting: &ApiJson<usize>) -> String {
+fn of_all_nodes(part: usize, all: usize, reporting: usize) -> String {
     // Managers of earlier versions do not count all nodes.
-    cells::fraction(part, if all.is_null() { reporting } else { all })
+    cells::fraction(part, if all == 0 { reporting } else { all })
 }
 
-fn platform(image: &ApiJson<ImageSummary>) -> String {
-    image.platform().text()
+fn platform(image: &WithJson<ImageSummary>) -> String {
+    cells::optional(&image.platform)
 }
 
-fn complete_cell(image: &ApiJson<ImageSummary>) -> String {
-    let complete = of_all_nodes(
-        &image.complete_nodes(),
-        &image.cluster_nodes(),
-        &image.nodes(),
-    );
-    match image.nodes_elsewhere().get() {
-        Some(elsewhere @ 1..) => format!("{complete} ({elsewhere} at another manager)"),
+fn complete_cell(image: &WithJson<ImageSummary>) -> String {
+    let complete = of_all_nodes(image.complete_nodes, image.cluster_nodes, image.nodes);
+    match image.nodes_elsewhere {
+        elsewhere @ 1.. => format!("{complete} ({elsewhere} at another manager)"),
         _ => complete,
     }
 }
 
-fn name_cell(image: &ApiJson<ImageSummary>) -> String {
-    let repository = image.repository().text();
-    let name = match cells::with_commas(&image.tags()) {
+fn name_cell(image: &WithJson<ImageSummary>) -> String {
+    let repository = image.repository.clone();
+    let name = match image.tags.join(",") {
         tags if tags.is_empty() => repository,
         tags => format!("{repository}:{tags}"),
     };
-    if image.private().is(true) {
+    if image.private {
         format!("{name} (private)")
     } else {
         name
@@ -223,12 +219,7 @@ impl ImagesCommand {
         match &self.command {
             None if self.filter.imported || !has_manager => {
                 let mut rows = register.list().await?;
-                rows.retain(|row| {
-                    self.filter
-                        .name
-                        .iter()
-                        .all(|part| row.name().text().contains(part))
-                });
+                rows.retain(|row| self.filter.name.iter().all(|part| row.name.contains(part)));
                 flags.output.list(&IMPORTS, rows);
                 return Ok(());
             }
@@ -267,8 +258,8 @@ impl ImagesCommand {
                 }
             }
             Some(ImagesSubcommand::Show(image)) => {
-                let image: ApiJson<ShownImage> = api.client.get(&image.path(api).await?).await?;
-                api.output.rows(&BLOBS, &image, &image.blobs().elements());
+                let image: WithJson<ShownImage> = api.client.get(&image.path(api).await?).await?;
+                api.output.rows(&BLOBS, &image, &image.blobs);
             }
             Some(ImagesSubcommand::Rm { image, wait }) => {
                 remove_everywhere(api, &image.path(api).await?, wait).await?;
@@ -336,9 +327,9 @@ pub(super) async fn remove_everywhere(
     wait: bool,
 ) -> Result<(), ClientError> {
     let request = api.client.request(Method::DELETE, path);
-    let mut removal: ApiJson<ShownRemoval> = api.client.json(request).await?;
-    let number = removal.number().text();
-    while wait && removal.done().get() != removal.nodes().get() {
+    let mut removal: WithJson<ShownRemoval> = api.client.json(request).await?;
+    let number = removal.number.to_string();
+    while wait && removal.done != removal.nodes {
         tokio::time::sleep(POLL_INTERVAL).await;
         removal = api.get(&REMOVALS, &number).await?;
     }
@@ -348,11 +339,11 @@ pub(super) async fn remove_everywhere(
 
 /// The path of the item whose id is the digest `given`, or begins with it, with or without the algorithm.
 /// `describe` tells several matches apart in the error.
-pub(super) async fn path_by_digest<T>(
+pub(super) async fn path_by_digest<T: DeserializeOwned>(
     api: &ApiSession,
     collection: &ApiCollection<T>,
     given: &str,
-    describe: fn(&ApiJson<T>) -> String,
+    describe: fn(&WithJson<T>) -> String,
 ) -> Result<String, ClientError> {
     let path = collection.item(given)?;
     let is_digest = |byte: u8| byte.is_ascii_alphanumeric() || byte == b':';
@@ -378,8 +369,8 @@ fn hex_digits(digest: &str) -> &str {
 fn only_match<T>(
     collection: &ApiCollection<T>,
     given: &str,
-    describe: fn(&ApiJson<T>) -> String,
-    matches: &[ApiJson<T>],
+    describe: fn(&WithJson<T>) -> String,
+    matches: &[WithJson<T>],
 ) -> Result<String, ClientError> {
     /// Matches that the error lists.
     const MAX_LISTED: usize = 10;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use darner_api::ApiJson;
 use darner_api::overview::Overview;
 use darner_proto::imports::{
     COPIES_PATH, CountedImports, IMPORTS_PATH, ImportCopies, ImportRow, NodeImports, TagChange,
@@ -25,6 +24,7 @@ use super::client::ClientError;
 use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::paths::OVERVIEW;
+use super::with_json::WithJson;
 use crate::import::archive::SpoolRoom;
 use crate::import::layout::Bundle;
 use crate::import::names::GivenName;
@@ -108,10 +108,10 @@ impl ImportArgs {
                 "a node with parts of {lost} has left before they were copied; run the import again"
             )));
         }
-        imports::print(&flags.output, &IMPORTS, &ApiJson::of(&imported));
+        imports::print(&flags.output, &IMPORTS, &WithJson::of(imported.clone()));
         if let Ok(ImportRegister::Manager(manager)) = register().await
             && let Ok(overview) = manager.get::<Overview>(OVERVIEW).await
-            && overview.temporary().is(true)
+            && overview.temporary
         {
             say(format_args!(
                 "warning: the manager has no volume, so a new pod of it forgets this import until you run darner images recover; see darner status"

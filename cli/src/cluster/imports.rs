@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use darner_api::ApiJson;
 use darner_api::imports::{AdditionQuery, ImportQuery, RecoveryQuery};
 use darner_proto::imports::{
     COPIES_PATH, ChangedImports, CountedImports, IMPORTS_PATH, ImportRow, ImportSelector,
@@ -12,12 +11,13 @@ use darner_proto::imports::{
 use reqwest::{Method, RequestBuilder};
 
 use super::cells;
-use super::client::{ClientError, ManagerApiClient, NO_FILTER, typed};
+use super::client::{ClientError, ManagerApiClient, NO_FILTER};
 use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::output::OutputFlags;
 use super::pull_source::PullSource;
 use super::table::ColumnFit::{Keep, Omit, Shorten};
 use super::table::{ApiTable, CliTable, column};
+use super::with_json::WithJson;
 use crate::run::say;
 
 const API_PATH: &str = "/api/v1/imports";
@@ -25,41 +25,37 @@ const API_PATH: &str = "/api/v1/imports";
 const MIN_DIGITS: usize = 12;
 
 pub(super) const IMPORTS: ApiTable<ImportRow> = CliTable {
-    id: |it| it.name().text(),
+    id: |it| it.name.clone(),
     columns: &[
-        column("IMPORTED IMAGE", Shorten, |it| it.name().text()),
-        column("STATE", Keep, |it| it.state().text()),
-        column("PLATFORMS", Shorten, |it| {
-            cells::with_commas(&it.platforms())
-        }),
-        column("COPIES", Keep, |it| match it.copies().get() {
+        column("IMPORTED IMAGE", Shorten, |it| it.name.clone()),
+        column("STATE", Keep, |it| it.text("/state")),
+        column("PLATFORMS", Shorten, |it| it.platforms.join(",")),
+        column("COPIES", Keep, |it| match it.copies {
             Some(0) => "lost".to_owned(),
             Some(copies) => copies.to_string(),
             None => "-".to_owned(),
         }),
-        column("SIZE", Omit, |it| cells::bytes(it.size_bytes().get())),
-        column("IMPORTED", Omit, |it| cells::ago(it.imported_ms().get())),
-        column("DIGEST", Keep, |it| it.digest().text()),
+        column("SIZE", Omit, |it| cells::bytes(it.size_bytes)),
+        column("IMPORTED", Omit, |it| cells::ago(it.imported_ms)),
+        column("DIGEST", Keep, |it| it.digest.clone()),
     ],
 };
 
 const REMOVED: ApiTable<ImportRow> = CliTable {
-    id: |it| it.name().text(),
+    id: |it| it.name.clone(),
     columns: &[
-        column("REMOVED IMPORT", Shorten, |it| it.name().text()),
-        column("DIGEST", Keep, |it| it.digest().text()),
+        column("REMOVED IMPORT", Shorten, |it| it.name.clone()),
+        column("DIGEST", Keep, |it| it.digest.clone()),
     ],
 };
 
 const RECOVERED: ApiTable<UnconfirmedImport> = CliTable {
-    id: |it| it.image().name().text(),
+    id: |it| it.image.name.clone(),
     columns: &[
-        column("IMPORTED IMAGE", Shorten, |it| it.image().name().text()),
-        column("STATE", Keep, |it| it.image().state().text()),
-        column("KNOWN TO", Shorten, |it| {
-            cells::with_commas(&it.witnesses())
-        }),
-        column("DIGEST", Keep, |it| it.image().digest().text()),
+        column("IMPORTED IMAGE", Shorten, |it| it.image.name.clone()),
+        column("STATE", Keep, |it| it.text("/image/state")),
+        column("KNOWN TO", Shorten, |it| it.witnesses.join(",")),
+        column("DIGEST", Keep, |it| it.image.digest.clone()),
     ],
 };
 
@@ -95,20 +91,20 @@ impl ImportRegister {
         Ok(Self::Mirror(mirror.clone()))
     }
 
-    pub(super) async fn list(&self) -> Result<Vec<ApiJson<ImportRow>>, ClientError> {
+    pub(super) async fn list(&self) -> Result<Vec<WithJson<ImportRow>>, ClientError> {
         match self {
             Self::Manager(client) => match client.list(API_PATH, NO_FILTER).await {
                 // A manager of an earlier version.
                 Err(error) if error.is_not_found() => Ok(Vec::new()),
-                items => Ok(items?.iter().map(ApiJson::with_defaults).collect()),
+                items => Ok(items?.into_iter().map(WithJson::with_defaults).collect()),
             },
             Self::Mirror(mirror) => match mirror.get::<CountedImports>(COPIES_PATH).await {
                 // Version 0.2.0 counts no copies.
                 Err(ClientError::Refused { .. }) => {
                     let NodeImports { items, .. } = mirror.get(IMPORTS_PATH).await?;
-                    Ok(ApiJson::of(&items).elements())
+                    Ok(items.into_iter().map(WithJson::of).collect())
                 }
-                counted => Ok(ApiJson::of(&counted?.items).elements()),
+                counted => Ok(counted?.items.into_iter().map(WithJson::of).collect()),
             },
         }
     }
@@ -124,7 +120,7 @@ impl ImportRegister {
         let added = self.change(Method::POST, |it| {
             it.query(&query).json(&NewImports { images })
         });
-        typed(added.await?.raw().clone())
+        Ok(added.await?.value)
     }
 
     /// Removes the imports that `given` names. Returns whether there were any.
@@ -133,7 +129,7 @@ impl ImportRegister {
         given: &str,
         output: &OutputFlags,
     ) -> Result<bool, ClientError> {
-        let mut rows = self.list().await?;
+        let mut rows = Vec::from_iter(self.list().await?.into_iter().map(|it| it.value));
         rows.extend(self.unconfirmed().await.into_iter().flatten());
         let image = with_whole_digest(given, &rows)?;
         // A bare digest that is no import's may still be that of a platform, which is not removed alone.
@@ -148,7 +144,7 @@ impl ImportRegister {
             Err(error) if error.is_not_found() => return Ok(false),
             removed => removed?,
         };
-        if removed.items().elements().is_empty() {
+        if removed.items.is_empty() {
             return Ok(false);
         }
         print(output, &REMOVED, &removed);
@@ -156,69 +152,58 @@ impl ImportRegister {
     }
 
     /// The imports that only nodes know; `None` unless a manager shows them to this user.
-    async fn unconfirmed(&self) -> Option<Vec<ApiJson<ImportRow>>> {
+    async fn unconfirmed(&self) -> Option<Vec<ImportRow>> {
         let Self::Manager(client) = self else {
             return None;
         };
         let listed = request_recovery(client, true, true).await.ok()?;
-        Some(
-            listed
-                .items()
-                .elements()
-                .iter()
-                .map(|it| it.image())
-                .collect(),
-        )
+        Some(listed.value.items.into_iter().map(|it| it.image).collect())
     }
 
     async fn change(
         &self,
         method: Method,
         complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
-    ) -> Result<ApiJson<ChangedImports>, ClientError> {
-        let changed = match self {
+    ) -> Result<WithJson<ChangedImports>, ClientError> {
+        let changed: WithJson<ChangedImports> = match self {
             Self::Manager(client) => {
                 client
                     .json(complete(client.request(method, API_PATH)))
                     .await?
             }
-            Self::Mirror(mirror) => ApiJson::new(
-                mirror
-                    .json(complete(mirror.request(method, IMPORTS_PATH)))
-                    .await?,
-            ),
+            Self::Mirror(mirror) => {
+                let request = complete(mirror.request(method.clone(), IMPORTS_PATH));
+                WithJson::parse(&method, API_PATH, mirror.json(request).await?)?
+            }
         };
         Ok(changed.with_defaults())
     }
 }
 
 /// `NAME@DIGEST` if `given` is, or ends with, the first digits of an import's digest; otherwise `given`.
-fn with_whole_digest(given: &str, rows: &[ApiJson<ImportRow>]) -> Result<String, ClientError> {
+fn with_whole_digest(given: &str, rows: &[ImportRow]) -> Result<String, ClientError> {
     let (name, digest) = given.rsplit_once('@').unwrap_or(("", given));
     let digits = digest
         .trim_start_matches("sha256:")
         .trim_start_matches("sha512:");
-    let has_digits = |row: &&ApiJson<ImportRow>| {
+    let has_digits = |row: &&ImportRow| {
         !digits.is_empty()
             && row
-                .digest()
-                .text()
+                .digest
                 .split_once(':')
                 .is_some_and(|(_, hex)| hex.starts_with(digits))
     };
-    let whole = |row: &ApiJson<ImportRow>| {
-        let imported = row.name().text();
+    let whole = |row: &ImportRow| {
         let name = if name.is_empty() {
-            imported.split('@').next().unwrap_or_default()
+            row.name.split('@').next().unwrap_or_default()
         } else {
             name
         };
-        format!("{name}@{}", row.digest().text())
+        format!("{name}@{}", row.digest)
     };
     let mut matches: BTreeSet<_> = rows.iter().filter(has_digits).map(whole).collect();
     if matches.len() > 1 || !matches.is_empty() && digits.len() < MIN_DIGITS {
-        let names = Vec::from_iter(rows.iter().filter(has_digits).map(|row| row.name().text()));
-        let names = some_names(names.iter());
+        let names = some_names(rows.iter().filter(has_digits).map(|row| &row.name));
         return Err(ClientError::Usage(format!(
             "{given} matches the imported {names}, which may have no other copy. Give the name to remove, or NAME@DIGEST with at least {MIN_DIGITS} digits"
         )));
@@ -234,13 +219,15 @@ pub(super) async fn recover(
     dry_run: bool,
 ) -> Result<(), ClientError> {
     let recovered = request_recovery(client, unverified, dry_run).await?;
-    output.rows(&RECOVERED, &recovered, &recovered.items().elements());
-    let skipped = recovered.skipped().elements();
-    let skipped = Vec::from_iter(skipped.iter().map(|it| it.image().name().text()));
-    if skipped.is_empty() {
+    output.rows(
+        &RECOVERED,
+        &recovered,
+        &recovered.parts("/items", &recovered.items),
+    );
+    if recovered.skipped.is_empty() {
         return Ok(());
     }
-    let names = some_names(skipped.iter());
+    let names = some_names(recovered.skipped.iter().map(|it| &it.image.name));
     Err(ClientError::Failed(format!(
         "neither a seed nor two mirrors vouch for {names}. Check the digests with --unverified --dry-run. Then take them back with --unverified, or remove them with darner images rm"
     )))
@@ -250,7 +237,7 @@ async fn request_recovery(
     client: &ManagerApiClient,
     unverified: bool,
     dry_run: bool,
-) -> Result<ApiJson<RecoveredImports>, ClientError> {
+) -> Result<WithJson<RecoveredImports>, ClientError> {
     let query = RecoveryQuery {
         unverified: Some(unverified),
         dry_run: Some(dry_run),
@@ -262,10 +249,10 @@ async fn request_recovery(
 pub(super) fn print(
     output: &OutputFlags,
     table: &ApiTable<ImportRow>,
-    changed: &ApiJson<ChangedImports>,
+    changed: &WithJson<ChangedImports>,
 ) {
-    output.rows(table, changed, &changed.items().elements());
-    if let Some(count @ 1..) = changed.nodes_behind().get() {
+    output.rows(table, changed, &changed.parts("/items", &changed.items));
+    if let count @ 1.. = changed.nodes_behind {
         say(format_args!(
             "note: not all nodes have confirmed this yet ({count} behind); they get it when they can"
         ));
@@ -282,12 +269,12 @@ mod tests {
     fn digits_remove_an_import_only_if_they_are_many_and_mean_one_name() {
         let digest = |digit: &str| format!("sha256:{}", digit.repeat(64));
         let row = |name, digit| json!({"name": name, "digest": digest(digit), "size_bytes": 1, "imported_ms": 1});
-        let rows = ApiJson::<Vec<ImportRow>>::new(json!([
+        let rows: Vec<ImportRow> = serde_json::from_value(json!([
             row("r/one:1", "a"),
             row("r/two:1", "a"),
             row("r/one:2", "b")
         ]))
-        .elements();
+        .unwrap();
         for (given, expected) in [
             ("bb", None),
             ("r/one@sha256:bb", None),

@@ -1,6 +1,5 @@
 //! How jobs are shown.
 
-use darner_api::ApiJson;
 use darner_api::jobs::{ItemState, JobItem, JobSummary, LayerProgress, ShownJob, UnpackStage};
 
 use super::cells::{self, content_names, short_digest};
@@ -8,62 +7,58 @@ use super::collection::{ApiCollection, ApiSession};
 use super::paths;
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{CliTable, column};
+use super::with_json::WithJson;
 use crate::run::say;
 
 pub(super) const JOBS: ApiCollection<JobSummary> = ApiCollection {
     path: paths::JOBS,
     table: CliTable {
-        id: |it| it.id().text(),
+        id: |it| it.id.clone(),
         columns: &[
-            column("JOB", Keep, |it| it.id().text()),
-            column("STATE", Keep, |it| it.phase().text()),
-            column("TO", Omit, |it| it.to().text()),
-            column("DONE", Keep, |it| cells::fraction(&it.done(), &it.items())),
+            column("JOB", Keep, |it| it.id.clone()),
+            column("STATE", Keep, |it| it.text("/phase")),
+            column("TO", Omit, |it| it.to.clone()),
+            column("DONE", Keep, |it| cells::fraction(it.done, it.items)),
             column("IMAGES AND FILES", Shorten, |it| {
-                content_names(&it.images(), &it.files()).join(" ")
+                content_names(&it.images, &it.files).join(" ")
             }),
         ],
     },
 };
 
 struct JobItemRow {
-    item: ApiJson<JobItem>,
+    item: WithJson<JobItem>,
     name: String,
     digest: String,
 }
 
 /// One row for each image or file on each node.
 const JOB_ITEMS: CliTable<JobItemRow> = CliTable {
-    id: |it| it.item.node().text(),
+    id: |it| it.item.node.clone(),
     columns: &[
-        column("NODE", Shorten, |it| it.item.node().text()),
+        column("NODE", Shorten, |it| it.item.node.clone()),
         column("STATE", Keep, |it| item_state(&it.item)),
         column("BYTES", Keep, |it| {
-            let [held, total] =
-                [it.item.bytes(), it.item.total_bytes()].map(|it| cells::bytes(it.get()));
+            let [held, total] = [it.item.held.bytes, it.item.held.total_bytes].map(cells::bytes);
             format!("{held}/{total}")
         }),
         column("BLOBS", Omit, |it| {
-            cells::fraction(&it.item.blobs(), &it.item.total_blobs())
+            cells::fraction(it.item.held.blobs, it.item.held.total_blobs)
         }),
-        column("ON THEIR WAY", Below, |it| {
-            running_layers(&it.item.coming())
-        }),
+        column("ON THEIR WAY", Below, |it| running_layers(&it.item.coming)),
         column("IMAGE OR FILE", Shorten, |it| it.name.clone()),
         column("DIGEST", Omit, |it| it.digest.clone()),
-        column("WHY", Below, |it| it.item.state().why().text()),
+        column("WHY", Below, |it| it.item.text("/why")),
     ],
 };
 
-pub(super) fn print_job(api: &ApiSession, job: &ApiJson<ShownJob>) {
-    let names = content_names(&job.images(), &job.files());
-    let digests = job.digests().texts();
-    api.output.custom(job, &job.id().text(), || {
-        print_items(&job.items(), &names, &digests);
-        for ((name, digest), manifests) in
-            names.iter().zip(&digests).zip(job.manifests().elements())
-        {
-            if let Some(kinds) = digest_kinds(digest, &manifests.texts()) {
+pub(super) fn print_job(api: &ApiSession, shown: &WithJson<ShownJob>) {
+    let job = &shown.job;
+    let names = content_names(&job.images, &job.files);
+    api.output.custom(shown, &job.id, || {
+        print_items(shown.parts("/items", &job.items), &names, &job.digests);
+        for ((name, digest), manifests) in names.iter().zip(&job.digests).zip(&job.manifests) {
+            if let Some(kinds) = digest_kinds(&cells::optional(digest), manifests) {
                 say(format_args!("{name}: {kinds}"));
             }
         }
@@ -83,45 +78,43 @@ fn digest_kinds(digest: &str, manifests: &[String]) -> Option<String> {
 }
 
 /// Prints the items of a job or pin, which index `names` and `digests`.
-pub(super) fn print_items(items: &ApiJson<Vec<JobItem>>, names: &[String], digests: &[String]) {
-    let rows = items.elements().into_iter().map(|item| {
-        let index = item
-            .image()
-            .get()
-            .and_then(|index| usize::try_from(index).ok());
-        let entry = |list: &[String]| list.get(index?).cloned();
+pub(super) fn print_items(
+    items: Vec<WithJson<JobItem>>,
+    names: &[String],
+    digests: &[Option<String>],
+) {
+    let rows = items.into_iter().map(|item| {
+        let index = item.image as usize;
         JobItemRow {
             item,
-            name: entry(names).unwrap_or_default(),
-            digest: entry(digests).unwrap_or_default(),
+            name: cells::optional(&names.get(index)),
+            digest: digests.get(index).map(cells::optional).unwrap_or_default(),
         }
     });
     JOB_ITEMS.print(&rows.collect::<Vec<_>>());
 }
 
 /// The state of an item, which tells downloading from unpacking.
-pub(super) fn item_state(item: &ApiJson<JobItem>) -> String {
-    match (item.state().get(), item.unpack().get()) {
-        (Some(ItemState::Running), Some(UnpackStage::Unpacker | UnpackStage::Kubelet)) => {
+pub(super) fn item_state(item: &WithJson<JobItem>) -> String {
+    match (&item.state, item.unpack) {
+        (ItemState::Running, Some(UnpackStage::Unpacker | UnpackStage::Kubelet)) => {
             "unpacking".to_owned()
         }
-        (Some(ItemState::Done), Some(UnpackStage::Unpacked)) => "unpacked".to_owned(),
-        (Some(ItemState::Done), Some(UnpackStage::Skipped)) if item.blobs().is(0) => {
+        (ItemState::Done, Some(UnpackStage::Unpacked)) => "unpacked".to_owned(),
+        (ItemState::Done, Some(UnpackStage::Skipped)) if item.held.blobs == 0 => {
             "skipped".to_owned()
         }
-        (Some(ItemState::Done), Some(UnpackStage::Skipped)) => "downloaded".to_owned(),
-        _ if item.left().is(true) => "left".to_owned(),
-        _ => item.state().name().text(),
+        (ItemState::Done, Some(UnpackStage::Skipped)) => "downloaded".to_owned(),
+        _ if item.left => "left".to_owned(),
+        _ => item.text("/state"),
     }
 }
 
 /// The layers being downloaded, with the progress of each.
-fn running_layers(layers: &ApiJson<Vec<LayerProgress>>) -> String {
-    let layers = layers.elements().into_iter().map(|layer| {
-        let bytes = layer.bytes().get().unwrap_or(0);
-        let total = layer.total_bytes().get().unwrap_or(0);
-        let percent = bytes.saturating_mul(100) / total.max(1);
-        format!("{} {percent}%", short_digest(&layer.digest().text()))
+fn running_layers(layers: &[LayerProgress]) -> String {
+    let layers = layers.iter().map(|layer| {
+        let percent = layer.bytes.saturating_mul(100) / layer.total_bytes.max(1);
+        format!("{} {percent}%", short_digest(&layer.digest))
     });
     layers.collect::<Vec<_>>().join(", ")
 }

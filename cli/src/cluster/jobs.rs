@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use darner_api::ApiJson;
 use darner_api::jobs::{JobPhase, JobQuery, ShownJob};
 use reqwest::Method;
 
@@ -16,6 +15,7 @@ use super::name_list::NameListArgs;
 use super::triggers::create_schedule;
 use super::users::USERS;
 use super::waiting::wait;
+use super::with_json::WithJson;
 
 #[derive(Debug, Args)]
 pub(crate) struct PreheatArgs {
@@ -61,7 +61,7 @@ pub(crate) enum JobSubcommand {
         #[arg(long, visible_alias = "state", value_name = "STATE")]
         phase: Option<JobPhaseArg>,
         /// Only jobs of this account, also those created with its tokens
-        #[arg(long, value_name = "NAME", add = live_names::ids(&USERS, |it| it.role().text()))]
+        #[arg(long, value_name = "NAME", add = live_names::ids(&USERS, |it| it.text("/role")))]
         by: Option<String>,
     },
     /// Show the progress of a job on each node
@@ -85,11 +85,11 @@ impl PreheatArgs {
         if let Some(key) = &self.key {
             request = request.header("idempotency-key", key);
         }
-        let job: ApiJson<ShownJob> = api.client.json(request).await?;
+        let shown: WithJson<ShownJob> = api.client.json(request).await?;
         if self.wait {
-            return wait(api, &job.id().text()).await;
+            return wait(api, &shown.job.id).await;
         }
-        api.output.bare(&job, &job.id().text());
+        api.output.bare(&shown, &shown.job.id);
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -117,8 +117,8 @@ impl JobSubcommand {
 async fn act_on(api: &ApiSession, id: &str, action: &str) -> Result<(), ClientError> {
     let path = format!("{}/{action}", JOBS.item(id)?);
     let request = api.client.request(Method::POST, &path);
-    let job: ApiJson<ShownJob> = api.client.json(request).await?;
-    api.output.custom(&job, &job.id().text(), || {});
+    let shown: WithJson<ShownJob> = api.client.json(request).await?;
+    api.output.custom(&shown, &shown.job.id, || {});
     Ok(())
 }
 

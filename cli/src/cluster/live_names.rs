@@ -7,18 +7,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
-use darner_api::ApiJson;
+use darner_api::images::ImageSummary;
 use darner_api::jobs::JobSummary;
 use darner_api::members::MemberInfo;
 use darner_api::page::List;
 use darner_api::tasks::TaskSummary;
 use futures_util::future::join_all;
 use reqwest::Method;
+use serde::de::DeserializeOwned;
 
 use super::cells::{content_names, label_pairs, printable, short_digest, tagged_names};
 use super::client::{ManagerApiClient, env_directory};
 use super::collection::ApiCollection;
 use super::paths::{IMAGES, JOBS, NODES, SCHEDULERS, TASKS};
+use super::with_json::WithJson;
 
 /// The shell accepts no keys while it waits.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,9 +29,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 type DescribedName = (String, String);
 
 /// The ids of a collection, each with its description.
-pub(super) fn ids<T>(
+pub(super) fn ids<T: DeserializeOwned>(
     collection: &'static ApiCollection<T>,
-    describe: fn(&ApiJson<T>) -> String,
+    describe: fn(&WithJson<T>) -> String,
 ) -> ArgValueCompleter {
     completer(vec![collection.path], None, move |item| {
         vec![((collection.table.id)(item), describe(item))]
@@ -46,34 +48,36 @@ pub(super) fn nodes() -> ArgValueCompleter {
     completer(vec![NODES], Some("id"), member)
 }
 
-fn member(item: &ApiJson<MemberInfo>) -> Vec<DescribedName> {
-    vec![(item.id().text(), item.role().text())]
+fn member(item: &WithJson<MemberInfo>) -> Vec<DescribedName> {
+    vec![(item.id.clone(), item.role.clone())]
 }
 
 pub(super) fn labels() -> ArgValueCompleter {
-    completer(vec![NODES], None, |node: &ApiJson<MemberInfo>| {
-        undescribed(label_pairs(&node.labels()))
+    completer(vec![NODES], None, |node: &WithJson<MemberInfo>| {
+        undescribed(label_pairs(&node.labels))
     })
 }
 
 pub(crate) fn images() -> ArgValueCompleter {
-    completer(vec![IMAGES], Some("name"), |image| {
-        undescribed(tagged_names(image))
-    })
+    completer(
+        vec![IMAGES],
+        Some("name"),
+        |image: &WithJson<ImageSummary>| undescribed(tagged_names(image)),
+    )
 }
 
 pub(super) fn jobs() -> ArgValueCompleter {
-    completer(vec![JOBS], None, |job: &ApiJson<JobSummary>| {
-        let names = content_names(&job.images(), &job.files());
-        let description = format!("{}: {}", job.phase().text(), names.join(" "));
-        vec![(job.id().text(), description)]
+    completer(vec![JOBS], None, |job: &WithJson<JobSummary>| {
+        let names = content_names(&job.images, &job.files);
+        let description = format!("{}: {}", job.text("/phase"), names.join(" "));
+        vec![(job.id.clone(), description)]
     })
 }
 
 pub(super) fn tasks() -> ArgValueCompleter {
-    completer(vec![TASKS], None, |task: &ApiJson<TaskSummary>| {
-        let id = short_digest(&task.id().text()).to_owned();
-        vec![(id, task.sources().at(0).text())]
+    completer(vec![TASKS], None, |task: &WithJson<TaskSummary>| {
+        let id = short_digest(&task.id).to_owned();
+        vec![(id, task.sources.first().cloned().unwrap_or_default())]
     })
 }
 
@@ -84,10 +88,10 @@ fn undescribed(names: Vec<String>) -> Vec<DescribedName> {
 
 /// Reads the first page of each list at `paths`. `filter` is the query parameter that narrows a list to what was
 /// typed, so that large clusters need no more pages.
-fn completer<T>(
+fn completer<T: DeserializeOwned>(
     paths: Vec<&'static str>,
     filter: Option<&'static str>,
-    names: impl Fn(&ApiJson<T>) -> Vec<DescribedName> + Send + Sync + 'static,
+    names: impl Fn(&WithJson<T>) -> Vec<DescribedName> + Send + Sync + 'static,
 ) -> ArgValueCompleter {
     ArgValueCompleter::new(move |typed: &OsStr| {
         let typed = typed.to_string_lossy();
@@ -97,7 +101,7 @@ fn completer<T>(
         // clap's completers cannot be async.
         let runtime = tokio::runtime::Handle::current();
         let pages = tokio::task::block_in_place(|| runtime.block_on(pages)).unwrap_or_default();
-        let items = pages.iter().flat_map(|page| page.items().elements());
+        let items = pages.into_iter().flat_map(WithJson::into_items);
         let matches = items.flat_map(|item| names(&item));
         let matches = matches.filter(|(name, _)| !name.is_empty() && name.starts_with(&*typed));
         let unique: BTreeMap<_, _> = matches.rev().collect();
@@ -108,7 +112,10 @@ fn completer<T>(
     })
 }
 
-async fn first_pages<T>(paths: &[&str], query: &[(&str, &str)]) -> Vec<ApiJson<List<T>>> {
+async fn first_pages<T: DeserializeOwned>(
+    paths: &[&str],
+    query: &[(&str, &str)],
+) -> Vec<WithJson<List<T>>> {
     let file = login_file_in(std::env::args_os());
     let Ok(client) = ManagerApiClient::logged_in(file.as_deref()) else {
         return Vec::new();

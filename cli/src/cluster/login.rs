@@ -6,15 +6,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use darner_api::ApiJson;
 use darner_api::users::{LogIn, MadeToken, Me, NewToken, SetupRequest, StartedSession, UserRole};
 use darner_service::config::Machine;
 use darner_service::secret::Secret;
 use reqwest::{Method, header};
+use serde_json::{Value, json};
 
 use super::client::{ClientError, LoginFile, ManagerApiClient, login_file, parse_name};
 use super::login_variables::{DEFAULT_MANAGER, parse_token, with_scheme};
 use super::terminal::TerminalMode;
+use super::with_json::WithJson;
 
 /// Thirty days; then users log in again.
 const TOKEN_LIFETIME_SECONDS: u64 = 30 * 24 * 3600;
@@ -90,19 +91,19 @@ async fn login_with_password(
 ) -> Result<LoginFile, ClientError> {
     let session = CliLoginSession::start(manager, user, setup_secret).await?;
     let host = Machine::here().host_name.unwrap_or_default();
-    let mut body = ApiJson::of(&NewToken {
+    let mut body = json!(NewToken {
         label: format!("darner login on {host}"),
         role: UserRole::Viewer,
         expires_in_seconds: TOKEN_LIFETIME_SECONDS,
     });
     // The account may have a role that only a later manager knows.
-    body.set(|it| it.role(), session.started.role());
+    body["role"] = session.started.text("/role").into();
     let token = session.into_token(&body).await?;
     Ok(LoginFile {
         manager: manager.to_owned(),
         user: user.to_owned(),
-        id: token.id().text(),
-        token: token.token().text(),
+        id: token.info.id.clone(),
+        token: token.token.clone(),
     })
 }
 
@@ -110,21 +111,21 @@ async fn login_with_password(
 pub(super) async fn create_token(
     client: &ManagerApiClient,
     new: &NewToken,
-) -> Result<ApiJson<MadeToken>, ClientError> {
+) -> Result<WithJson<MadeToken>, ClientError> {
     let session =
         CliLoginSession::start(client.manager(), &account_of(client).await?, None).await?;
-    session.into_token(&ApiJson::of(new)).await
+    session.into_token(&json!(new)).await
 }
 
 async fn account_of(client: &ManagerApiClient) -> Result<String, ClientError> {
-    Ok(client.get::<Me>("/api/v1/me").await?.user().text())
+    Ok(client.get::<Me>("/api/v1/me").await?.value.user)
 }
 
 /// A short-lived session, used only to create a token.
 struct CliLoginSession {
     client: ManagerApiClient,
     cookie: String,
-    started: ApiJson<StartedSession>,
+    started: WithJson<StartedSession>,
 }
 
 impl CliLoginSession {
@@ -155,16 +156,16 @@ impl CliLoginSession {
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
         Ok(Self {
             cookie: cookie.unwrap_or_default().to_owned(),
-            started: client.read(response).await?,
+            started: client.read(&Method::POST, response).await?,
             client,
         })
     }
 
-    async fn into_token(self, body: &ApiJson<NewToken>) -> Result<ApiJson<MadeToken>, ClientError> {
+    async fn into_token(self, body: &Value) -> Result<WithJson<MadeToken>, ClientError> {
         let with = |method: Method, path: &str| {
             let request = self.client.request(method, path);
             let request = request.header(header::COOKIE, &self.cookie);
-            request.header("x-csrf-token", self.started.csrf().text())
+            request.header("x-csrf-token", &self.started.csrf)
         };
         let token = self
             .client

@@ -1,7 +1,6 @@
 //! `darner nodes`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use darner_api::ApiJson;
 use darner_api::members::{JoiningRole, MemberInfo, MemberQuery, NodeQuery, NodeRole};
 use darner_api::sites::SiteInfo;
 
@@ -13,22 +12,23 @@ use super::collection::{ApiCollection, ApiSession};
 use super::output::print_line;
 use super::table::ColumnFit::{Below, Keep, Omit};
 use super::table::{CliTable, column};
+use super::with_json::WithJson;
 use super::{live_names, paths};
 
 /// Mirrors and seeds.
 const NODES: ApiCollection<MemberInfo> = ApiCollection {
     path: paths::NODES,
     table: CliTable {
-        id: |it| it.id().text(),
+        id: |it| it.id.clone(),
         columns: &[
-            column("ID", Keep, |it| it.id().text()),
-            column("ROLE", Keep, |it| it.role().text()),
-            column("STATE", Keep, |it| it.state().text()),
-            column("CLUSTER", Omit, |it| it.cluster().text()),
-            column("ADDRESS", Omit, |it| it.address().text()),
-            column("VERSION", Omit, |it| it.version().text()),
-            column("LAST HEARD", Keep, |it| cells::ago(it.last_seen_ms().get())),
-            column("LABELS", Below, |it| cells::labels(&it.labels())),
+            column("ID", Keep, |it| it.id.clone()),
+            column("ROLE", Keep, |it| it.role.clone()),
+            column("STATE", Keep, |it| it.text("/state")),
+            column("CLUSTER", Omit, |it| it.cluster.clone()),
+            column("ADDRESS", Omit, |it| it.address.clone()),
+            column("VERSION", Omit, |it| cells::optional(&it.version)),
+            column("LAST HEARD", Keep, |it| cells::ago(it.last_seen_ms)),
+            column("LABELS", Below, |it| cells::labels(&it.labels)),
         ],
     },
 };
@@ -41,21 +41,19 @@ const SCHEDULERS: ApiCollection<MemberInfo> = ApiCollection {
 const SITES: ApiCollection<SiteInfo> = ApiCollection {
     path: "/api/v1/sites",
     table: CliTable {
-        id: |it| it.name().text(),
+        id: |it| it.name.clone(),
         columns: &[
-            column("SITE", Keep, |it| it.name().text()),
-            column("LAST HEARD", Keep, |it| match it.last_contact_ms().get() {
+            column("SITE", Keep, |it| it.name.clone()),
+            column("LAST HEARD", Keep, |it| match it.last_contact_ms {
                 None => "not yet".to_owned(),
-                at => cells::ago(at),
+                Some(at) => cells::ago(at),
             }),
-            column("SENT", Keep, |it| cells::bytes(it.sent_bytes().get())),
-            column("SAVED", Keep, |it| cells::bytes(it.saved_bytes().get())),
-            column("REFUSALS", Keep, |it| it.refusals().text()),
-            column("LAST REFUSAL", Below, |it| {
-                match it.last_refusal_ms().get() {
-                    None => String::new(),
-                    at => format!("{}: {}", cells::ago(at), it.last_refusal().text()),
-                }
+            column("SENT", Keep, |it| cells::bytes(it.sent_bytes)),
+            column("SAVED", Keep, |it| cells::bytes(it.saved_bytes)),
+            column("REFUSALS", Keep, |it| it.refusals.to_string()),
+            column("LAST REFUSAL", Below, |it| match it.last_refusal_ms {
+                None => String::new(),
+                Some(at) => format!("{}: {}", cells::ago(at), cells::optional(&it.last_refusal)),
             }),
         ],
     },
@@ -160,11 +158,8 @@ async fn show(api: &ApiSession, id: &str) -> Result<(), ClientError> {
     };
     api.output.details(&NODES.table, &node);
     if api.output.is_text() {
-        for problem in node.degraded().elements() {
-            print_line(&format!(
-                "degraded: {}",
-                cells::printable(&problem.reason().text())
-            ));
+        for problem in &node.degraded {
+            print_line(&format!("degraded: {}", cells::printable(&problem.reason)));
         }
     }
     Ok(())
@@ -181,7 +176,7 @@ impl NodeListArgs {
             id: self.id,
             ..MemberQuery::default()
         };
-        let mut members: Vec<ApiJson<MemberInfo>> = Vec::new();
+        let mut members: Vec<WithJson<MemberInfo>> = Vec::new();
         if self.role != Some(MemberRoleArg::Scheduler) {
             let role = self.role.map(|role| match role {
                 MemberRoleArg::Seed => NodeRole::Seed,
@@ -200,7 +195,7 @@ impl NodeListArgs {
             members.extend(api.client.list(SCHEDULERS.path, &filter).await?);
         }
         if let Some(state) = &self.state {
-            members.retain(|member| member.state().raw().as_str().unwrap_or("up") == state);
+            members.retain(|member| member.json["state"].as_str().unwrap_or("up") == state);
         }
         api.output.list(&NODES.table, members);
         Ok(())

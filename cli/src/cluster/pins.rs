@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use darner_api::ApiJson;
 use darner_api::pins::{ImagePin, NewPin, PinPlan};
 use reqwest::Method;
 
@@ -14,25 +13,24 @@ use super::job_target::JobTargetArgs;
 use super::name_list::NameListArgs;
 use super::table::ColumnFit::{Below, Keep, Omit};
 use super::table::{CliTable, column};
+use super::with_json::WithJson;
 use super::{cells, live_names};
 use crate::run::say;
 
 const PINS: ApiCollection<ImagePin> = ApiCollection {
     path: "/api/v1/pins",
     table: CliTable {
-        id: |it| it.name().text(),
+        id: |it| it.name.clone(),
         columns: &[
-            column("NAME", Keep, |it| it.name().text()),
-            column("TO", Omit, |it| {
-                cells::target(&it.job().to(), &it.job().unpack())
-            }),
-            column("DONE", Keep, |it| cells::fraction(&it.done(), &it.total())),
-            column("UNPACKED", Omit, |it| it.unpacked().text()),
+            column("NAME", Keep, |it| it.name.clone()),
+            column("TO", Omit, |it| cells::target(&it.job.to, it.job.unpack)),
+            column("DONE", Keep, |it| cells::fraction(it.done, it.total)),
+            column("UNPACKED", Omit, |it| it.unpacked.to_string()),
             column("IMAGES AND MODELS", Below, |it| {
-                cells::content_cell(&it.job())
+                cells::content_cell(&it.job)
             }),
-            column("WHY", Below, |it| it.why().text()),
-            column("UNCONFIRMED", Below, |it| it.unconfirmed().text()),
+            column("WHY", Below, |it| cells::optional(&it.why)),
+            column("UNCONFIRMED", Below, |it| cells::optional(&it.unconfirmed)),
         ],
     },
 };
@@ -56,7 +54,7 @@ pub(crate) enum PinSubcommand {
 #[derive(Debug, Args)]
 pub(crate) struct PinNameArg {
     /// Name of the pin
-    #[arg(add = live_names::ids(&PINS, |it| it.job().to().text()))]
+    #[arg(add = live_names::ids(&PINS, |it| it.job.to.clone()))]
     name: String,
 }
 
@@ -91,11 +89,12 @@ impl PinSubcommand {
             Self::Remove(pin) => api.remove(&PINS, &pin.name).await?,
             Self::Show(pin) => {
                 let pin = api.get(&PINS, &pin.name).await?;
-                let names = cells::content_names(&pin.job().images(), &pin.job().files());
-                api.output.custom(&pin, &pin.name().text(), || {
-                    print_items(&pin.items(), &names, &pin.digests().texts())
+                let names = cells::content_names(&pin.job.images, &pin.job.files);
+                api.output.custom(&pin, &pin.name, || {
+                    let items = pin.parts("/items", pin.items.as_deref().unwrap_or_default());
+                    print_items(items, &names, &pin.digests);
                 });
-                if let Some(nodes) = pin.unconfirmed().get() {
+                if let Some(nodes) = &pin.unconfirmed {
                     say(format_args!("unconfirmed: {nodes}"));
                 }
             }
@@ -106,15 +105,15 @@ impl PinSubcommand {
                     job: plan.job,
                     check_every_seconds: plan.check_every_seconds,
                 };
-                let pin: ApiJson<ImagePin> = api.create(&PINS, &body).await?;
-                api.output.bare(&pin, &pin.name().text());
+                let pin: WithJson<ImagePin> = api.create(&PINS, &body).await?;
+                api.output.bare(&pin, &pin.name);
             }
             Self::Replace(args) => {
                 let body = args.body()?;
                 let pin = api
                     .update(&PINS, &args.pin.name, Method::PUT, |_| body)
                     .await?;
-                api.output.bare(&pin, &pin.name().text());
+                api.output.bare(&pin, &pin.name);
             }
         }
         Ok(())

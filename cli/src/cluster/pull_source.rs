@@ -4,7 +4,6 @@
 
 use std::path::Path;
 
-use darner_api::ApiJson;
 use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullQuery};
 use darner_api::pulls::totals::{BypassList, Savings};
@@ -14,9 +13,11 @@ use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId, SettingsPlac
 use darner_service::clock::now_ms;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::client::{ClientError, ManagerApiClient, login_file};
 use super::mirror_client::{MirrorClient, MirrorFlags};
+use super::with_json::WithJson;
 use super::{login_variables, paths};
 use crate::run::say;
 
@@ -45,11 +46,11 @@ impl PullSource {
     pub(super) async fn pulls(
         &self,
         query: &PullQuery,
-    ) -> Result<(Vec<ApiJson<PullView>>, bool), ClientError> {
+    ) -> Result<(Vec<WithJson<PullView>>, bool), ClientError> {
         let filter = query.filter(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => {
-                let page: ApiJson<List<PullView>> = match ask(client, PULLS, query).await {
+                let page: WithJson<List<PullView>> = match ask(client, PULLS, query).await {
                     // Version 0.2.0 refuses this parameter.
                     Err(ClientError::Refused {
                         status: StatusCode::BAD_REQUEST,
@@ -63,7 +64,8 @@ impl PullSource {
                     }
                     page => page?,
                 };
-                Ok((page.items().elements(), !page.next().is_null()))
+                let has_more = page.next.is_some();
+                Ok((page.into_items(), has_more))
             }
             Self::Mirror(mirror) => {
                 let mut pulls = mirror.pulls().await?;
@@ -72,23 +74,24 @@ impl PullSource {
                 let has_more = pulls.len() > limit;
                 let pulls = pulls.into_iter().take(limit);
                 Ok((
-                    pulls.map(|it| ApiJson::of(&it.without_layers())).collect(),
+                    pulls.map(|it| WithJson::of(it.without_layers())).collect(),
                     has_more,
                 ))
             }
         }
     }
 
-    pub(super) async fn pull(&self, id: PullId) -> Result<ApiJson<PullView>, ClientError> {
+    pub(super) async fn pull(&self, id: PullId) -> Result<WithJson<PullView>, ClientError> {
         match self {
             Self::Manager(client) => {
-                Ok(client.get(&format!("{PULLS}/{id}")).await?.with_defaults())
+                let pull = client.get(&format!("{PULLS}/{id}")).await;
+                pull.map(WithJson::with_defaults)
             }
             Self::Mirror(mirror) => {
                 let mut pulls = mirror.pulls().await?.into_iter();
                 pulls
                     .find(|pull| pull.record.id == id)
-                    .map(|pull| ApiJson::of(&pull))
+                    .map(WithJson::of)
                     .ok_or_else(|| ClientError::Refused {
                         status: StatusCode::NOT_FOUND,
                         detail: format!("this mirror has no record of a pull with the id {id}"),
@@ -100,7 +103,7 @@ impl PullSource {
     pub(super) async fn bypasses(
         &self,
         query: &PeriodQuery,
-    ) -> Result<ApiJson<BypassList>, ClientError> {
+    ) -> Result<WithJson<BypassList>, ClientError> {
         let period = query.period(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => ask(client, "/api/v1/bypasses", query).await,
@@ -115,7 +118,7 @@ impl PullSource {
                 } else {
                     SettingsPlace::File
                 };
-                Ok(ApiJson::of(&BypassList::of_node(
+                Ok(WithJson::of(BypassList::of_node(
                     period,
                     &problems,
                     query.limit.unwrap_or(usize::MAX),
@@ -128,7 +131,7 @@ impl PullSource {
     pub(super) async fn savings(
         &self,
         query: &PeriodQuery,
-    ) -> Result<ApiJson<Savings>, ClientError> {
+    ) -> Result<WithJson<Savings>, ClientError> {
         let period = query.period(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => ask(client, "/api/v1/savings", query).await,
@@ -148,41 +151,41 @@ impl PullSource {
                 let mut savings = Savings::of_node(period, &traffic, limit);
                 let bypasses = BypassList::of_node(period, &problems, limit, SettingsPlace::File);
                 savings.summary += &bypasses.note_for_savings();
-                Ok(ApiJson::of(&savings))
+                Ok(WithJson::of(savings))
             }
         }
     }
 
-    pub(super) async fn disk(&self, node: &HostId) -> Result<ApiJson<DiskView>, ClientError> {
+    pub(super) async fn disk(&self, node: &HostId) -> Result<WithJson<DiskView>, ClientError> {
         let disk = match self {
             Self::Manager(client) => client.get(&format!("{}/{node}/disk", paths::NODES)).await?,
             Self::Mirror(mirror) => mirror.disk().await?,
         };
-        if disk.node().text() == node.as_str() {
+        if disk.node == node.as_str() {
             Ok(disk)
         } else {
             Err(ClientError::Usage(format!(
                 "this mirror is {}; for {node}, ask the manager after darner login",
-                disk.node().text()
+                disk.node
             )))
         }
     }
 }
 
-async fn ask<T>(
+async fn ask<T: DeserializeOwned>(
     client: &ManagerApiClient,
     path: &str,
     query: &impl Serialize,
-) -> Result<ApiJson<T>, ClientError> {
+) -> Result<WithJson<T>, ClientError> {
     client
         .json(client.request(Method::GET, path).query(query))
         .await
 }
 
 impl MirrorClient {
-    pub(super) async fn disk(&self) -> Result<ApiJson<DiskView>, ClientError> {
+    pub(super) async fn disk(&self) -> Result<WithJson<DiskView>, ClientError> {
         let records: NodePulls = self.get(PULLS_PATH).await?;
-        Ok(ApiJson::of(&DiskView::new(
+        Ok(WithJson::of(DiskView::new(
             records.node,
             now_ms(),
             self.get(DISK_PATH).await?,

@@ -2,7 +2,6 @@
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use darner_api::ApiJson;
 use darner_api::pulls::query::{PullOrder, PullQuery};
 use darner_api::pulls::totals::RegistryBypass;
 use darner_api::pulls::views::{
@@ -20,7 +19,8 @@ use super::output::print_line;
 use super::pull_source::{self};
 use super::savings::{PeriodArgs, print_answer};
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
-use super::table::{ApiTable, CliTable, column};
+use super::table::{CliTable, column};
+use super::with_json::WithJson;
 use super::{ClusterFlags, live_names};
 use crate::run::say;
 
@@ -30,17 +30,17 @@ const TIMELINE_WIDTH: u64 = 24;
 const PULLS: ApiCollection<PullView> = ApiCollection {
     path: pull_source::PULLS,
     table: CliTable {
-        id: |it| it.id().text(),
+        id: |it| it.record.id.to_string(),
         columns: &[
-            column("ID", Keep, |it| it.id().text()),
+            column("ID", Keep, |it| it.record.id.to_string()),
             column("IMAGE", Shorten, name_cell),
-            column("NODE", Omit, |it| it.node().text()),
-            column("OUTCOME", Keep, |it| it.outcome().text()),
-            column("TOOK", Keep, |it| duration_cell(it.duration_ms().get())),
-            column("WAITED FOR", Keep, |it| it.waited_for().text()),
-            column("STARTED", Omit, |it| cells::ago(it.started_ms().get())),
-            column("SIZE", Omit, |it| cells::bytes(it.total_bytes().get())),
-            column("MOST FROM", Omit, |it| source_cell(&it.main_source())),
+            column("NODE", Omit, |it| it.node.clone()),
+            column("OUTCOME", Keep, |it| it.text("/outcome")),
+            column("TOOK", Keep, |it| duration_text(it.record.duration_ms)),
+            column("WAITED FOR", Keep, |it| it.text("/waited_for")),
+            column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
+            column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
+            column("MOST FROM", Omit, source_cell),
             column("WHY", Below, reason_cell),
         ],
     },
@@ -64,33 +64,31 @@ const LAYERS: CliTable<LayerRow> = CliTable {
                 .map_or("", WaitCause::as_str)
                 .to_owned()
         }),
-        column("SIZE", Omit, |it| cells::bytes(Some(it.layer.size_bytes))),
+        column("SIZE", Omit, |it| cells::bytes(it.layer.size_bytes)),
         column("MOST FROM", Omit, |it| {
             it.layer.bytes.largest().map_or("", source_label).to_owned()
         }),
     ],
 };
 
-const BYPASSES: ApiTable<RegistryBypass> = CliTable {
-    id: |it| it.registry().text(),
+const BYPASSES: CliTable<RegistryBypass> = CliTable {
+    id: |it| cells::optional(&it.registry),
     columns: &[
         column("REGISTRY", Keep, |it| {
-            it.registry().get().unwrap_or_else(|| "(others)".to_owned())
+            it.registry.clone().unwrap_or_else(|| "(others)".to_owned())
         }),
-        column("PULLS", Keep, |it| it.pulls().text()),
-        column("WHY", Keep, |it| it.why().text()),
-        column("TO MIRROR THEM", Below, |it| {
-            match it.remedy().get().as_deref() {
-                Some(remedy) if remedy.contains('\n') => "see below".to_owned(),
-                remedy => remedy.unwrap_or("-").to_owned(),
-            }
+        column("PULLS", Keep, |it| it.pulls.to_string()),
+        column("WHY", Keep, |it| it.why.clone()),
+        column("TO MIRROR THEM", Below, |it| match it.remedy.as_deref() {
+            Some(remedy) if remedy.contains('\n') => "see below".to_owned(),
+            remedy => remedy.unwrap_or("-").to_owned(),
         }),
     ],
 };
 
 /// Prints the remedy of a bypass after `lead`. What can be pasted keeps its lines.
-pub(super) fn print_remedy(lead: &str, bypass: &ApiJson<RegistryBypass>) {
-    let Some(remedy) = bypass.remedy().get() else {
+pub(super) fn print_remedy(lead: &str, bypass: &RegistryBypass) {
+    let Some(remedy) = &bypass.remedy else {
         return;
     };
     for (number, line) in remedy.lines().enumerate() {
@@ -99,29 +97,25 @@ pub(super) fn print_remedy(lead: &str, bypass: &ApiJson<RegistryBypass>) {
     }
 }
 
-fn name_cell(pull: &ApiJson<PullView>) -> String {
-    let kind = if pull.kind().is(PullKind::Preheat) {
+fn name_cell(pull: &WithJson<PullView>) -> String {
+    let kind = if pull.is("/kind", PullKind::Preheat) {
         " (preheat)"
     } else {
         ""
     };
-    format!("{}{kind}", pull.name().text())
+    format!("{}{kind}", pull.name)
 }
 
-fn reason_cell(pull: &ApiJson<PullView>) -> String {
-    match pull.problem().get() {
-        Some(problem) => reason_text(problem, &pull.detail().text()),
-        None => pull.problem().text(),
+fn reason_cell(pull: &WithJson<PullView>) -> String {
+    match pull.record.problem {
+        Some(problem) => reason_text(problem, &pull.record.detail),
+        None => pull.text("/problem"),
     }
 }
 
-fn duration_cell(ms: Option<u64>) -> String {
-    ms.map(duration_text).unwrap_or_default()
-}
-
-fn source_cell(source: &ApiJson<ByteSource>) -> String {
-    let known = source.get().map(source_label);
-    known.map_or_else(|| source.text(), str::to_owned)
+fn source_cell(pull: &WithJson<PullView>) -> String {
+    let known = pull.main_source.map(source_label);
+    known.map_or_else(|| pull.text("/main_source"), str::to_owned)
 }
 
 /// Parses one of the API's names for a value.
@@ -168,7 +162,7 @@ enum PullsSubcommand {
     /// Show what a pull waited for, and a timeline of its layers
     Show {
         /// The pull's id, from the list or the node's log
-        #[arg(add = live_names::ids(&PULLS, |it| it.name().text()))]
+        #[arg(add = live_names::ids(&PULLS, |it| it.name.clone()))]
         id: PullId,
     },
     /// Count the pulls that bypassed the mirror, and show the setting that would mirror them
@@ -184,15 +178,15 @@ impl PullsCommand {
         match self.command {
             Some(PullsSubcommand::Show { id }) => {
                 let pull = source.pull(id).await?;
-                output.custom(&pull, &pull.id().text(), || print_pull(&pull));
+                output.custom(&pull, &pull.record.id.to_string(), || print_pull(&pull));
             }
             Some(PullsSubcommand::Bypassed(period)) => {
                 let bypasses = source.bypasses(&period.query()).await?;
-                let items = bypasses.items().elements();
-                print_answer(output, &BYPASSES, &bypasses, &bypasses.summary(), &items);
+                let items = &bypasses.items;
+                print_answer(output, &BYPASSES, &bypasses, &bypasses.summary, items);
                 let items = items.iter().filter(|_| output.is_text());
                 let mut items = items
-                    .filter(|item| item.remedy().text().contains('\n'))
+                    .filter(|item| cells::optional(&item.remedy).contains('\n'))
                     .peekable();
                 if items.peek().is_some() {
                     print_line(
@@ -201,7 +195,10 @@ impl PullsCommand {
                 }
                 for item in items {
                     print_line("");
-                    print_remedy(&format!("To mirror {}, ", item.registry().text()), item);
+                    print_remedy(
+                        &format!("To mirror {}, ", cells::optional(&item.registry)),
+                        item,
+                    );
                 }
             }
             None => {
@@ -231,20 +228,20 @@ impl PullsCommand {
     }
 }
 
-fn print_pull(pull: &ApiJson<PullView>) {
-    let waits_ms = pull.waits_ms().get().unwrap_or_default();
-    let bytes = pull.bytes().get().unwrap_or_default();
+fn print_pull(pull: &WithJson<PullView>) {
+    let waits_ms = pull.record.waits_ms;
+    let bytes = pull.record.bytes;
     let waits = WaitCause::ALL.iter().filter(|it| waits_ms[**it] > 0);
     let waits = waits.map(|it| format!("{} {}", it.as_str(), duration_text(waits_ms[*it])));
     let sources = ByteSource::ALL.iter().filter(|it| bytes[**it] > 0);
     let sources = sources.map(|it| format!("{} {}", source_label(*it), size_text(bytes[*it])));
-    print_line(&format!("{}\n", printable(&pull.summary().text())));
+    print_line(&format!("{}\n", printable(&pull.summary)));
     for (title, value) in [
         ("IMAGE", name_cell(pull)),
-        ("DIGEST", pull.digest().text()),
-        ("NODE", pull.node().text()),
-        ("CLIENT", pull.client().text()),
-        ("STARTED", cells::time(pull.started_ms().get())),
+        ("DIGEST", cells::optional(&pull.record.digest)),
+        ("NODE", pull.node.clone()),
+        ("CLIENT", pull.record.client.clone()),
+        ("STARTED", cells::time(pull.record.started_ms)),
         ("WAITED FOR", waits.collect::<Vec<_>>().join(", ")),
         ("FROM", sources.collect::<Vec<_>>().join(", ")),
     ] {
@@ -252,8 +249,8 @@ fn print_pull(pull: &ApiJson<PullView>) {
             print_line(&format!("{title:12}{}", printable(&value)));
         }
     }
-    let duration_ms = pull.duration_ms().get().unwrap_or(0);
-    let layers = pull.layers().get().into_iter().flatten();
+    let duration_ms = pull.record.duration_ms;
+    let layers = pull.record.layers.iter().cloned();
     let layers = layers.map(|layer| {
         let (start, length) = bar_of(&layer, duration_ms, TIMELINE_WIDTH);
         let mark = |at| {
@@ -271,7 +268,7 @@ fn print_pull(pull: &ApiJson<PullView>) {
         print_line("");
         LAYERS.print(&layers);
     }
-    if let Some(left_off @ 1..) = pull.layers_left_off().get() {
+    if let left_off @ 1.. = pull.record.layers_left_off {
         print_line(&format!("and {}", count_text(left_off, "faster layer")));
     }
 }

@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use darner_api::ApiJson;
 use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery};
 use darner_service::backoff::Pauses;
 use darner_service::values::show_duration;
@@ -19,17 +18,18 @@ use super::nodes::NodeSelection;
 use super::output::print_line;
 use super::table::ColumnFit::Keep;
 use super::table::{ApiTable, CliTable, column};
+use super::with_json::{WithJson, set_field};
 use crate::run::say;
 
 /// Between requests. Each one for a tag makes nodes ask the registry.
 const PAUSES: Pauses = Pauses::new(Duration::from_millis(500), Duration::from_secs(5));
 
 const NODES: ApiTable<RolloutNode> = CliTable {
-    id: |it| it.node().text(),
+    id: |it| it.node.clone(),
     columns: &[
-        column("NODE", Keep, |it| it.node().text()),
-        column("SEED", Keep, |it| it.seed().text()),
-        column("STATE", Keep, |it| it.state().text()),
+        column("NODE", Keep, |it| it.node.clone()),
+        column("SEED", Keep, |it| it.seed.to_string()),
+        column("STATE", Keep, |it| it.text("/state")),
     ],
 };
 
@@ -64,12 +64,12 @@ impl RolloutArgs {
             ask(api, &query).await?
         };
         let answer = answer_of(&rollout);
-        if rollout.answer().is_null() {
-            rollout.set(|it| it.answer(), ApiJson::of(&answer));
+        if rollout.json["answer"].is_null() {
+            set_field(&mut rollout.json, "/answer", serde_json::json!(answer));
         }
-        api.output.custom(&rollout, &rollout.done().text(), || {
+        api.output.custom(&rollout, &rollout.done.to_string(), || {
             if self.nodes {
-                NODES.print(&rollout.items().elements());
+                NODES.print(&rollout.parts("/items", &rollout.items));
             }
             print_line(&line(&rollout));
         });
@@ -80,7 +80,10 @@ impl RolloutArgs {
     }
 }
 
-async fn ask(api: &ApiSession, query: &RolloutQuery) -> Result<ApiJson<ImageRollout>, ClientError> {
+async fn ask(
+    api: &ApiSession,
+    query: &RolloutQuery,
+) -> Result<WithJson<ImageRollout>, ClientError> {
     let request = api.client.request(Method::GET, "/api/v1/rollout");
     api.client.json(request.query(query)).await
 }
@@ -91,7 +94,7 @@ async fn wait(
     api: &ApiSession,
     query: &RolloutQuery,
     limit: Duration,
-) -> Result<ApiJson<ImageRollout>, ClientError> {
+) -> Result<WithJson<ImageRollout>, ClientError> {
     let began = Instant::now();
     let (mut pause, mut shown) = (PAUSES.first, String::new());
     let mut last = ask(api, query).await;
@@ -124,20 +127,16 @@ async fn wait(
 }
 
 /// Managers of earlier versions send no `answer`.
-fn answer_of(rollout: &ApiJson<ImageRollout>) -> RolloutAnswer {
-    RolloutAnswer::of(
-        rollout.done().is(true),
-        !rollout.certain().is(false),
-        rollout.tag().get(),
-    )
+fn answer_of(rollout: &ImageRollout) -> RolloutAnswer {
+    RolloutAnswer::of(rollout.done, rollout.certain, rollout.tag)
 }
 
-fn line(rollout: &ApiJson<ImageRollout>) -> String {
+fn line(rollout: &ImageRollout) -> String {
     let answer = match answer_of(rollout) {
         RolloutAnswer::Done => "done",
         RolloutAnswer::NotDone => "not done",
         RolloutAnswer::NoSuchImage => "no such image",
         RolloutAnswer::NotKnown => "not known",
     };
-    format!("{answer}: {}", printable(&rollout.summary().text()))
+    format!("{answer}: {}", printable(&rollout.summary))
 }

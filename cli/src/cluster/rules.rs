@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use darner_api::ApiJson;
-use darner_api::clusters::{GivenPasswords, NodeRules, RegistryRule, StoredCluster};
+use darner_api::clusters::{RegistryRule, StoredCluster};
 use darner_proto::blocked::Blocked;
 use darner_service::values::show_rate;
+use serde_json::json;
 
 use super::cells::{self, printable};
 use super::client::{ClientError, bad_request};
@@ -17,32 +17,31 @@ use super::login::read_password;
 use super::output::print_line;
 use super::table::ColumnFit::Keep;
 use super::table::{ApiTable, CliTable, column};
+use super::with_json::{WithJson, set_field};
 use crate::flags;
 use crate::run::say;
 
 const REGISTRIES: ApiTable<RegistryRule> = CliTable {
-    id: |it| it.registry().text(),
+    id: |it| it.registry.clone(),
     columns: &[
-        column("REGISTRY", Keep, |it| it.registry().text()),
-        column("URL", Keep, |it| it.url().text()),
-        column("MIRRORS", Keep, |it| cells::with_spaces(&it.mirrors())),
-        column("TAGS FRESH", Keep, |it| {
-            cells::seconds(it.tag_ttl_seconds().get())
-        }),
-        column("STALE", Keep, |it| {
-            cells::seconds(it.tag_stale_seconds().get())
-        }),
+        column("REGISTRY", Keep, |it| it.registry.clone()),
+        column("URL", Keep, |it| cells::optional(&it.url)),
+        column("MIRRORS", Keep, |it| it.mirrors.join(" ")),
+        column("TAGS FRESH", Keep, |it| cells::seconds(it.tag_ttl_seconds)),
+        column("STALE", Keep, |it| cells::seconds(it.tag_stale_seconds)),
         column("REMOVED KEPT", Keep, |it| {
-            cells::seconds(it.keep_removed_seconds().get())
+            cells::seconds(it.keep_removed_seconds)
         }),
-        column("CONNECTIONS", Keep, |it| it.max_connections().text()),
-        column("USER", Keep, |it| it.username().text()),
-        column("CA", Keep, |it| cells::text_if(!it.ca().is_null(), "given")),
+        column("CONNECTIONS", Keep, |it| {
+            cells::optional(&it.max_connections)
+        }),
+        column("USER", Keep, |it| cells::optional(&it.username)),
+        column("CA", Keep, |it| cells::text_if(it.ca.is_some(), "given")),
         column("PRIVATE", Keep, |it| {
-            cells::text_if(it.keep_private_on_node().is(true), "kept on the node")
+            cells::text_if(it.keep_private_on_node, "kept on the node")
         }),
         column("PASSWORDS", Keep, |it| {
-            cells::text_if(it.seeds_see_passwords().is(true), "seen by seeds")
+            cells::text_if(it.seeds_see_passwords, "seen by seeds")
         }),
     ],
 };
@@ -131,16 +130,16 @@ type Rate = Option<u64>;
 
 impl ClusterLimitArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
-        let limit = |rate: Rate| rate.as_ref().map(ApiJson::of).unwrap_or_default();
-        let edited = edit(api, &self.name, |cluster| {
-            if let Some(rate) = self.upload {
-                cluster.set(|it| it.rules().limits().upload(), limit(rate));
-            }
-            if let Some(rate) = self.download {
-                cluster.set(|it| it.rules().limits().download(), limit(rate));
-            }
-            if let Some(rate) = self.upstream {
-                cluster.set(|it| it.rules().limits().upstream(), limit(rate));
+        let limits = [
+            ("upload", self.upload),
+            ("download", self.download),
+            ("upstream", self.upstream),
+        ];
+        let edited = edit(api, &self.name, |_, cluster| {
+            for (direction, given) in limits {
+                if let Some(rate) = given {
+                    set_field(cluster, &format!("/rules/limits/{direction}"), json!(rate));
+                }
             }
         });
         print(api, &edited.await?);
@@ -155,8 +154,8 @@ impl ClusterBlockArgs {
         let normal = added.map(|what| what.parse().map(|it: Blocked| it.to_string()));
         let normal: Result<Vec<_>, _> = normal.collect();
         let normal = normal.map_err(bad_request)?;
-        let edited = edit(api, &self.name, |cluster| {
-            let mut blocked = cluster.rules().blocked().texts();
+        let edited = edit(api, &self.name, |stored, cluster| {
+            let mut blocked = stored.settings.rules.blocked.clone();
             for what in &self.what {
                 let count = blocked.len();
                 blocked.retain(|known| !Blocked::is_same(known, what));
@@ -168,7 +167,7 @@ impl ClusterBlockArgs {
                 }
             }
             blocked.extend(normal);
-            cluster.set(|it| it.rules().blocked(), ApiJson::of(&blocked));
+            set_field(cluster, "/rules/blocked", json!(blocked));
         });
         print(api, &edited.await?);
         Ok(())
@@ -186,30 +185,26 @@ impl ClusterRegistryArgs {
             Some(_) if !self.remove => Some(read_password("Password")?),
             _ => None,
         };
-        let edited = edit(api, &self.name, |cluster| {
-            let mut upstreams = cluster.rules().upstreams().elements();
+        let edited = edit(api, &self.name, |stored, cluster| {
+            let mut upstreams = registries(stored);
             upstreams.retain(|known| !self.is_about(known));
-            upstreams.extend(rule.as_ref().map(ApiJson::of));
-            cluster.set(|it| it.rules().upstreams(), upstreams.into());
+            upstreams.extend(rule.map(WithJson::of));
+            set_field(cluster, "/rules/upstreams", json!(upstreams));
             if let Some(password) = password.filter(|password| !password.reveal().is_empty()) {
-                let passwords = [(self.registry.clone(), password.reveal().to_owned())];
-                cluster.set(
-                    |it| it.passwords(),
-                    ApiJson::of(&GivenPasswords(passwords.into())),
-                );
+                cluster["passwords"] = json!({ &self.registry: password.reveal() });
             }
         });
         print(api, &edited.await?);
         Ok(())
     }
 
-    fn is_about(&self, rule: &ApiJson<RegistryRule>) -> bool {
-        rule.registry().text().eq_ignore_ascii_case(&self.registry)
+    fn is_about(&self, rule: &RegistryRule) -> bool {
+        rule.registry.eq_ignore_ascii_case(&self.registry)
     }
 
     async fn show(&self, api: &ApiSession) -> Result<(), ClientError> {
         let cluster = api.get(&CLUSTERS, &self.name).await?;
-        let mut upstreams = cluster.rules().upstreams().elements();
+        let mut upstreams = registries(&cluster);
         upstreams.retain(|known| self.is_about(known));
         if upstreams.is_empty() && api.output.is_text() {
             say(format_args!(
@@ -252,21 +247,23 @@ impl ClusterRegistryArgs {
 }
 
 /// Prints the settings for the nodes of a cluster.
-pub(super) fn print(api: &ApiSession, cluster: &ApiJson<StoredCluster>) {
-    api.output.custom(cluster, &cluster.name().text(), || {
-        print_text(&cluster.rules())
-    });
+pub(super) fn print(api: &ApiSession, cluster: &WithJson<StoredCluster>) {
+    api.output
+        .custom(cluster, &cluster.name, || print_text(cluster));
 }
 
-fn print_text(rules: &ApiJson<NodeRules>) {
-    let limits = rules
-        .limits()
-        .raw()
+fn registries(cluster: &WithJson<StoredCluster>) -> Vec<WithJson<RegistryRule>> {
+    cluster.parts("/rules/upstreams", &cluster.settings.rules.upstreams)
+}
+
+fn print_text(cluster: &WithJson<StoredCluster>) {
+    // A later manager may have more kinds of limit.
+    let limits = cluster.json["rules"]["limits"]
         .as_object()
         .cloned()
         .unwrap_or_default();
-    let blocks = rules.blocked().texts();
-    let registries = rules.upstreams().elements();
+    let blocks = &cluster.settings.rules.blocked;
+    let registries = registries(cluster);
     if limits.is_empty() && blocks.is_empty() && registries.is_empty() {
         print_line("nothing is set: each node uses its own settings");
         return;
@@ -276,7 +273,7 @@ fn print_text(rules: &ApiJson<NodeRules>) {
         print_line(&format!("{direction} of each node: {rate}"));
     }
     for blocked in blocks {
-        print_line(&format!("blocked: {}", printable(&blocked)));
+        print_line(&format!("blocked: {}", printable(blocked)));
     }
     if !registries.is_empty() {
         REGISTRIES.print(&registries);

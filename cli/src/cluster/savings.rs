@@ -1,11 +1,10 @@
 //! `darner savings`: the traffic that was saved in a period, and the images that saved most.
 
 use clap::Args;
-use darner_api::ApiJson;
 use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
 use darner_api::pulls::totals::{RepositorySavings, TrafficSums};
 use darner_api::pulls::views::{signed_size_text, size_text};
-use serde::{Deserialize as _, Serialize};
+use serde::Serialize;
 
 use super::ClusterFlags;
 use super::cells::{self, printable};
@@ -13,44 +12,34 @@ use super::client::ClientError;
 use super::mirror_client::MirrorFlags;
 use super::output::{OutputFlags, print_line};
 use super::table::ColumnFit::{Keep, Omit, Shorten};
-use super::table::{ApiTable, CliTable, column};
+use super::table::{CliTable, column};
 
-const REPOSITORIES: ApiTable<RepositorySavings> = CliTable {
-    id: |it| it.name().text(),
+const REPOSITORIES: CliTable<RepositorySavings> = CliTable {
+    id: |it| it.name.clone(),
     columns: &[
-        column("IMAGE", Shorten, |it| {
-            it.name()
-                .get()
-                .unwrap_or_else(|| "(files and others)".to_owned())
-        }),
+        column("IMAGE", Shorten, |it| it.name.clone()),
         column("SAVED", Keep, |it| {
-            signed_size_text(sums(it).without_preheats().saved_bytes)
+            signed_size_text(it.sums.without_preheats().saved_bytes)
         }),
-        column("PULLS", Omit, |it| it.pulls().text()),
-        column("TO CLIENTS", Omit, |it| {
-            cells::bytes(it.served_bytes().get())
-        }),
+        column("PULLS", Omit, |it| it.sums.pulls.to_string()),
+        column("TO CLIENTS", Omit, |it| cells::bytes(it.sums.served_bytes)),
         column("UPSTREAM", Omit, |it| {
-            size_text(sums(it).without_preheats().upstream_bytes)
+            size_text(it.sums.without_preheats().upstream_bytes)
         }),
         column("ACROSS ZONES", Omit, |it| {
-            cells::bytes(it.cross_zone_bytes().get())
+            cells::bytes(it.sums.cross_zone_bytes)
         }),
         column("PREHEATED", Keep, |it| {
-            if_preheated(it, sums(it).preheated_bytes)
+            if_preheated(it, it.sums.preheated_bytes)
         }),
         column("PREHEATS READ", Omit, |it| {
-            if_preheated(it, sums(it).preheat_upstream_bytes)
+            if_preheated(it, it.sums.preheat_upstream_bytes)
         }),
     ],
 };
 
-fn sums(row: &ApiJson<RepositorySavings>) -> TrafficSums {
-    TrafficSums::deserialize(row.raw()).unwrap_or_default()
-}
-
-fn if_preheated(row: &ApiJson<RepositorySavings>, bytes: u64) -> String {
-    cells::text_if(sums(row).preheated_bytes > 0, &size_text(bytes))
+fn if_preheated(row: &RepositorySavings, bytes: u64) -> String {
+    cells::text_if(row.sums.preheated_bytes > 0, &size_text(bytes))
 }
 
 #[derive(Debug, Args)]
@@ -88,16 +77,19 @@ impl SavingsArgs {
     pub(super) async fn run(self, flags: &ClusterFlags) -> Result<(), ClientError> {
         let source = self.source.open(flags.login_file.as_deref())?;
         let savings = source.savings(&self.period.query()).await?;
-        let mut rows = savings.items().elements();
-        if flags.output.is_text() && !savings.others().is(TrafficSums::default()) {
-            // A row without a name.
-            rows.push(ApiJson::new(savings.others().raw().clone()));
+        let mut rows = savings.items.clone();
+        if flags.output.is_text() && savings.others != TrafficSums::default() {
+            rows.push(RepositorySavings {
+                name: "(files and others)".to_owned(),
+                private: false,
+                sums: savings.others,
+            });
         }
         print_answer(
             &flags.output,
             &REPOSITORIES,
             &savings,
-            &savings.summary(),
+            &savings.summary,
             &rows,
         );
         Ok(())
@@ -109,11 +101,11 @@ pub(super) fn print_answer<R>(
     output: &OutputFlags,
     table: &CliTable<R>,
     answer: &impl Serialize,
-    summary: &ApiJson<String>,
+    summary: &str,
     rows: &[R],
 ) {
     if output.is_text() {
-        print_line(&printable(&summary.text()));
+        print_line(&printable(summary));
         if rows.is_empty() {
             return;
         }

@@ -3,13 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use darner_api::ApiJson;
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, RunningVersion, Severity};
 use darner_api::pulls::totals::{BypassList, Savings, TrafficSums};
 use darner_api::pulls::views::{count_text, size_text};
 use darner_proto::imports::{COPIES_PATH, CountedImports};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::ClusterFlags;
 use super::cells::{self, printable};
@@ -23,6 +22,7 @@ use super::pulls::print_remedy;
 use super::table::ColumnFit::Keep;
 use super::table::{CliTable, column};
 use super::terminal;
+use super::with_json::WithJson;
 use crate::run::say;
 
 const UNHEALTHY: u8 = 3;
@@ -30,16 +30,19 @@ const UNHEALTHY: u8 = 3;
 #[derive(Serialize)]
 struct ClusterStatus {
     #[serde(flatten)]
-    overview: ApiJson<Overview>,
+    overview: WithJson<Overview>,
     healthy: bool,
-    savings: ApiJson<TrafficSums>,
-    bypasses: ApiJson<BypassList>,
+    savings: Option<Value>,
+    /// `savings`, parsed; zero without them.
+    #[serde(skip)]
+    sums: TrafficSums,
+    bypasses: Option<WithJson<BypassList>>,
     hits: Option<String>,
 }
 
 #[derive(Serialize)]
 struct MirrorStatus {
-    health: ApiJson<ClusterHealth>,
+    health: WithJson<ClusterHealth>,
     healthy: bool,
     node: String,
     imported_images: usize,
@@ -55,36 +58,33 @@ struct MirrorProblem {
 }
 
 const STATUS: CliTable<ClusterStatus> = CliTable {
-    id: |it| it.overview.health().text(),
+    id: |it| it.overview.text("/health"),
     columns: &[
-        column("HEALTH", Keep, |it| it.overview.health().text()),
+        column("HEALTH", Keep, |it| it.overview.text("/health")),
         column("NODES UP", Keep, |it| {
-            cells::fraction(&it.overview.nodes_up(), &it.overview.nodes())
+            cells::fraction(it.overview.nodes_up, it.overview.nodes)
         }),
-        column("SEEDS", Keep, |it| it.overview.seeds().text()),
-        column("SCHEDULERS", Keep, |it| it.overview.schedulers().text()),
-        column("SAVED", Keep, |it| {
-            it.savings.get().map_or_else(
-                || "-".to_owned(),
-                |sums| size_text(sums.without_preheats().saved_or_zero()),
-            )
+        column("SEEDS", Keep, |it| it.overview.seeds.to_string()),
+        column("SCHEDULERS", Keep, |it| it.overview.schedulers.to_string()),
+        column("SAVED", Keep, |it| match it.savings {
+            Some(_) => size_text(it.sums.without_preheats().saved_or_zero()),
+            None => "-".to_owned(),
         }),
         column("HIT RATIO", Keep, |it| {
-            let pulls = it.savings.get().map(TrafficSums::without_preheats);
-            pulls.and_then(hit_ratio).unwrap_or_default()
+            hit_ratio(it.sums.without_preheats()).unwrap_or_default()
         }),
         column("DISK SHARED", Keep, |it| {
-            cells::bytes(it.overview.shared_bytes().get())
+            cells::bytes(it.overview.shared_bytes)
         }),
-        column("DOWNLOADS", Keep, |it| it.overview.running().text()),
-        column("JOBS", Keep, |it| it.overview.jobs_running().text()),
+        column("DOWNLOADS", Keep, |it| it.overview.running.to_string()),
+        column("JOBS", Keep, |it| it.overview.jobs_running.to_string()),
     ],
 };
 
 const NODE_STATUS: CliTable<MirrorStatus> = CliTable {
-    id: |it| it.health.text(),
+    id: |it| it.health.text(""),
     columns: &[
-        column("HEALTH", Keep, |it| it.health.text()),
+        column("HEALTH", Keep, |it| it.health.text("")),
         column("NODE", Keep, |it| it.node.clone()),
         column("IMPORTED IMAGES", Keep, |it| it.imported_images.to_string()),
     ],
@@ -151,7 +151,7 @@ async fn of_mirror(mirror: &MirrorClient) -> Result<MirrorStatus, ClientError> {
         ClusterHealth::Degraded
     };
     Ok(MirrorStatus {
-        health: ApiJson::of(&health),
+        health: WithJson::of(health),
         healthy: is_healthy,
         node,
         imported_images: items.len(),
@@ -169,47 +169,48 @@ fn print_mirror(status: &MirrorStatus, output: &OutputFlags) {
 }
 
 async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
-    let overview: ApiJson<Overview> = api.client.get(OVERVIEW).await?;
-    let is_healthy = overview.health().is(ClusterHealth::Ok);
+    let overview: WithJson<Overview> = api.client.get(OVERVIEW).await?;
+    let is_healthy = overview.is("/health", ClusterHealth::Ok);
     // These need the database, whose failure the overview reports.
     let savings = api.client.get::<Savings>("/api/v1/savings?limit=1").await;
-    let savings = savings.unwrap_or_default().total();
+    let sums = savings.as_ref().map(|it| it.total).unwrap_or_default();
     let bypasses = api.client.get("/api/v1/bypasses?limit=5").await;
     let status = ClusterStatus {
-        overview: overview.clone(),
+        overview,
         healthy: is_healthy,
-        hits: savings.get().and_then(hit_ratio),
-        savings,
-        bypasses: bypasses.unwrap_or_default(),
+        hits: hit_ratio(sums),
+        savings: savings.ok().map(|it| it.json["total"].clone()),
+        sums,
+        bypasses: bypasses.ok(),
     };
+    let overview = &status.overview;
     api.output.item(&STATUS, &status);
     if api.output.is_text() {
-        if let Some(line) = versions(&overview) {
+        if let Some(line) = versions(overview) {
             print_line(&line);
         }
-        if let Some(preheats) = status.savings.get().and_then(TrafficSums::preheats_text) {
+        if let Some(preheats) = sums.preheats_text() {
             print_line(&format!("preheats, counted apart: {preheats}"));
         }
-        if let Some(line) = sites(&overview) {
+        if let Some(line) = sites(overview) {
             print_line(&line);
         }
-        for problem in &overview.problems().elements() {
+        for problem in &overview.parts("/problems", &overview.problems) {
             print_line(&described(problem));
         }
-        for bypass in &status.bypasses.items().elements() {
-            let pulls = count_text(bypass.pulls().get().unwrap_or(0), "pull");
-            let registry = bypass.registry().get();
-            let registry = registry.as_deref().unwrap_or("other registries");
+        for bypass in status.bypasses.iter().flat_map(|it| &it.items) {
+            let pulls = count_text(bypass.pulls, "pull");
+            let registry = bypass.registry.as_deref().unwrap_or("other registries");
             print_line(&printable(&format!(
                 "note: this week, {pulls} from {registry} bypassed the mirrors: {}",
-                bypass.why().text()
+                bypass.why
             )));
             print_remedy("  next: ", bypass);
         }
-        for line in open_repositories(&overview) {
+        for line in open_repositories(overview) {
             print_line(&line);
         }
-        let is_unused = overview.requests().is(0) && sites(&overview).is_none();
+        let is_unused = overview.requests == 0 && sites(overview).is_none();
         if is_healthy && is_unused && terminal::size().is_some() {
             print_line("No client has pulled through a mirror yet.");
             print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
@@ -227,12 +228,10 @@ fn hit_ratio(sums: TrafficSums) -> Option<String> {
 }
 
 /// The cluster's version, or how far an upgrade is. Managers before 0.2.0 do not say.
-fn versions(overview: &ApiJson<Overview>) -> Option<String> {
-    let version = |it: &ApiJson<RunningVersion>| printable(&it.version().text());
-    let with_count = |it: &ApiJson<RunningVersion>| {
-        format!("{} ({})", version(it), printable(&it.processes().text()))
-    };
-    match overview.versions().elements().as_slice() {
+fn versions(overview: &Overview) -> Option<String> {
+    let version = |it: &RunningVersion| printable(&it.version);
+    let with_count = |it: &RunningVersion| format!("{} ({})", version(it), it.processes);
+    match overview.versions.as_slice() {
         [] => None,
         [only] => Some(format!("version: {}", version(only))),
         several => {
@@ -246,27 +245,29 @@ fn versions(overview: &ApiJson<Overview>) -> Option<String> {
 }
 
 /// `None` without sites, and from managers up to 0.2.0.
-fn sites(overview: &ApiJson<Overview>) -> Option<String> {
-    let sites = overview.sites();
-    let count = sites.count().get().filter(|count| *count > 0)?;
+fn sites(overview: &Overview) -> Option<String> {
+    let sites = overview.sites;
+    if sites.count == 0 {
+        return None;
+    }
     Some(format!(
-        "sites: {} of {count} heard in the last 2 hours, {} sent, {} saved; darner nodes --sites lists them",
-        sites.heard().get()?,
-        size_text(sites.sent_bytes().get()?),
-        size_text(sites.saved_bytes().get()?)
+        "sites: {} of {} heard in the last 2 hours, {} sent, {} saved; darner nodes --sites lists them",
+        sites.heard,
+        sites.count,
+        size_text(sites.sent_bytes),
+        size_text(sites.saved_bytes)
     ))
 }
 
 /// The private repositories that need no credentials.
-fn open_repositories(overview: &ApiJson<Overview>) -> Vec<String> {
+fn open_repositories(overview: &Overview) -> Vec<String> {
     let mut lines = Vec::new();
-    for open in overview.open_repositories().elements() {
-        let name = printable(&open.name().text());
-        let nodes = printable(&open.nodes().text());
-        let unit = if nodes == "1" { "node" } else { "nodes" };
-        lines.push(format!("open to all clients: {name}, on {nodes} {unit}"));
+    for open in &overview.open_repositories {
+        let name = printable(&open.name);
+        let nodes = count_text(open.nodes as u64, "node");
+        lines.push(format!("open to all clients: {name}, on {nodes}"));
     }
-    if let Some(more @ 1..) = overview.open_repositories_unlisted().get() {
+    if let more @ 1.. = overview.open_repositories_unlisted {
         // Viewers get only the number.
         let rest = if lines.is_empty() { "hidden" } else { "more" };
         lines.push(format!(
@@ -277,10 +278,10 @@ fn open_repositories(overview: &ApiJson<Overview>) -> Vec<String> {
 }
 
 /// A problem, with what to do about it on the next line.
-fn described(problem: &ApiJson<HealthProblem>) -> String {
-    let severity = printable(&problem.severity().text());
-    let what = printable(&problem.what().text());
-    let next = printable(&problem.next().text());
+fn described(problem: &WithJson<HealthProblem>) -> String {
+    let severity = printable(&problem.text("/severity"));
+    let what = printable(&problem.what);
+    let next = printable(&cells::optional(&problem.next));
     if next.is_empty() {
         format!("{severity}: {what}")
     } else {

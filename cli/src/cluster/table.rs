@@ -6,17 +6,16 @@
 
 use std::io::{self, Write as _};
 
-use darner_api::ApiJson;
-
 use super::cells::{printable, short_digest};
 use super::terminal;
+use super::with_json::WithJson;
 
 const GAP: &str = "  ";
 /// Minimum width of a shortened column.
 const MIN_WIDTH: usize = 20;
 
 /// A table whose rows are parts of a response.
-pub(crate) type ApiTable<T> = CliTable<ApiJson<T>>;
+pub(crate) type ApiTable<T> = CliTable<WithJson<T>>;
 
 pub(crate) struct CliTable<R: 'static> {
     /// The field that `-q` prints, and that other commands accept.

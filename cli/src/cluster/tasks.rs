@@ -4,7 +4,6 @@ use std::io::{self, IsTerminal as _, Read as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use darner_api::ApiJson;
 use darner_api::overview::Overview;
 use darner_api::pulls::views::count_text;
 use darner_api::tasks::{ShownTask, TaskKind, TaskList, TaskNode, TaskQuery, TaskSummary};
@@ -17,43 +16,40 @@ use super::images::{path_by_digest, remove_everywhere};
 use super::output::print_line;
 use super::paths::OVERVIEW;
 use super::table::ColumnFit::{Keep, Omit, Shorten};
-use super::table::{ApiTable, CliTable, column};
+use super::table::{CliTable, column};
 use super::terminal::{self, TerminalMode};
+use super::with_json::WithJson;
 use super::{live_names, paths};
 use crate::run::{say, show};
 
 const TASKS: ApiCollection<TaskSummary> = ApiCollection {
     path: paths::TASKS,
     table: CliTable {
-        id: |it| it.id().text(),
+        id: |it| it.id.clone(),
         columns: &[
-            column("TASK", Keep, |it| it.id().text()),
-            column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
-            column("NODES", Keep, |it| it.nodes().text()),
-            column("COMPLETE", Omit, |it| it.complete_nodes().text()),
-            column("DONE", Keep, |it| cells::percent(it.progress().get())),
-            column("SPEED", Keep, |it| {
-                cells::speed(it.bytes_per_second().get())
-            }),
-            column("READING", Omit, |it| it.leases().text()),
-            column("OF", Shorten, |it| cells::with_commas(&it.sources())),
+            column("TASK", Keep, |it| it.id.clone()),
+            column("SIZE", Keep, |it| cells::bytes(it.size_bytes)),
+            column("NODES", Keep, |it| it.nodes.to_string()),
+            column("COMPLETE", Omit, |it| it.complete_nodes.to_string()),
+            column("DONE", Keep, |it| cells::percent(it.progress)),
+            column("SPEED", Keep, |it| cells::speed(it.bytes_per_second)),
+            column("READING", Omit, |it| it.leases.to_string()),
+            column("OF", Shorten, |it| it.sources.join(",")),
         ],
     },
 };
 
-const PARTICIPANTS: ApiTable<TaskNode> = CliTable {
-    id: |it| it.node().text(),
+const PARTICIPANTS: CliTable<TaskNode> = CliTable {
+    id: |it| it.node.clone(),
     columns: &[
-        column("NODE", Keep, |it| it.node().text()),
-        column("SEED", Omit, |it| it.seed().text()),
-        column("DONE", Keep, |it| cells::percent(it.progress().get())),
-        column("SPEED", Keep, |it| {
-            cells::speed(it.bytes_per_second().get())
-        }),
+        column("NODE", Keep, |it| it.node.clone()),
+        column("SEED", Omit, |it| it.seed.to_string()),
+        column("DONE", Keep, |it| cells::percent(it.progress)),
+        column("SPEED", Keep, |it| cells::speed(it.bytes_per_second)),
         column("READS", Keep, |it| {
-            cells::text_if(!it.reading().elements().is_empty(), "upstream")
+            cells::text_if(!it.reading.is_empty(), "upstream")
         }),
-        column("FROM", Shorten, |it| cells::with_commas(&it.parents())),
+        column("FROM", Shorten, |it| it.parents.join(",")),
     ],
 };
 
@@ -140,9 +136,8 @@ impl TasksCommand {
             }
             TasksSubcommand::Show { id } => {
                 let path = path_by_digest(api, &TASKS, &id, |_| String::new()).await?;
-                let task: ApiJson<ShownTask> = api.client.get(&path).await?;
-                let nodes = task.participants().elements();
-                api.output.rows(&PARTICIPANTS, &task, &nodes);
+                let task: WithJson<ShownTask> = api.client.get(&path).await?;
+                api.output.rows(&PARTICIPANTS, &task, &task.participants);
                 Ok(())
             }
             TasksSubcommand::Rm { id, wait } => {
@@ -190,7 +185,7 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
         api.client.get::<Overview>(OVERVIEW),
         api.client.get::<TaskList>("/api/v1/tasks?limit=30"),
     )?;
-    let tasks = &page.items().elements();
+    let tasks = &page.parts("/items", &page.items);
     let are_known = require_scheduler(&page);
     if api.output.is_json() {
         // One line per update, for programs that read line by line.
@@ -202,7 +197,7 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
         return are_known;
     }
     let size = terminal::size();
-    let running = page.tasks().get().filter(|_| are_known.is_ok());
+    let running = are_known.is_ok().then_some(page.tasks);
     let mut screen = summary(&overview, running, size.is_some());
     if reads_keys {
         screen += "Press q to quit.\n";
@@ -221,21 +216,24 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
     are_known
 }
 
-fn summary(overview: &ApiJson<Overview>, tasks: Option<u64>, is_terminal: bool) -> String {
-    let sources = overview.served_bytes();
-    let sources = sources.raw().as_object().into_iter().flatten();
+fn summary(overview: &WithJson<Overview>, tasks: Option<u64>, is_terminal: bool) -> String {
+    // A later manager may have more sources.
+    let sources = overview.json["served_bytes"]
+        .as_object()
+        .into_iter()
+        .flatten();
     let served: u64 = sources.filter_map(|(_, bytes)| bytes.as_u64()).sum();
-    let members = |count: ApiJson<usize>, role| count_text(count.get().unwrap_or(0) as u64, role);
+    let members = |count: usize, role| count_text(count as u64, role);
     let running = tasks.map(|count| format!("; {} running", count_text(count, "task")));
     format!(
         "{}, {}, {}{}{}{} sent to clients, {} read from registries\n",
-        members(overview.mirrors(), "mirror"),
-        members(overview.seeds(), "seed"),
-        members(overview.schedulers(), "scheduler"),
+        members(overview.mirrors, "mirror"),
+        members(overview.seeds, "seed"),
+        members(overview.schedulers, "scheduler"),
         running.unwrap_or_default(),
         if is_terminal { "\n" } else { "; " },
-        cells::bytes(Some(served)),
-        cells::bytes(overview.upstream_bytes().get()),
+        cells::bytes(served),
+        cells::bytes(overview.upstream_bytes),
     )
 }
 
@@ -251,9 +249,11 @@ async fn q_is_pressed() {
 }
 
 /// Fails if no scheduler has answered: an empty list would be wrong.
-fn require_scheduler(tasks: &ApiJson<TaskList>) -> Result<(), ClientError> {
-    match (tasks.answering().get(), tasks.schedulers().get()) {
-        (Some(0), Some(schedulers)) => Err(ClientError::NoSchedulerAnswers { schedulers }),
+fn require_scheduler(tasks: &WithJson<TaskList>) -> Result<(), ClientError> {
+    match tasks.answering {
+        0 => Err(ClientError::NoSchedulerAnswers {
+            schedulers: tasks.schedulers,
+        }),
         _ => Ok(()),
     }
 }

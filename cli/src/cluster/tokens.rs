@@ -4,7 +4,6 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use darner_api::ApiJson;
 use darner_api::members::{JOIN_TOKEN_SECONDS, JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use darner_api::users::{NewToken, TokenInfo};
 use darner_manager::users::MAX_TOKEN_LIFE;
@@ -19,17 +18,18 @@ use super::output::OutputFlags;
 use super::table::ColumnFit::{Keep, Shorten};
 use super::table::{ApiTable, CliTable, column};
 use super::users::AccountRoleArg;
+use super::with_json::WithJson;
 use crate::run::say;
 
 pub(super) const TOKENS: ApiCollection<TokenInfo> = ApiCollection {
     path: "/api/v1/tokens",
     table: CliTable {
-        id: |it| it.id().text(),
+        id: |it| it.id.clone(),
         columns: &[
-            column("ID", Keep, |it| it.id().text()),
-            column("USER", Keep, |it| it.user().text()),
-            column("ROLE", Keep, |it| it.role().text()),
-            column("LABEL", Shorten, |it| it.label().text()),
+            column("ID", Keep, |it| it.id.clone()),
+            column("USER", Keep, |it| it.user.clone()),
+            column("ROLE", Keep, |it| it.text("/role")),
+            column("LABEL", Shorten, |it| it.label.clone()),
         ],
     },
 };
@@ -37,29 +37,29 @@ pub(super) const TOKENS: ApiCollection<TokenInfo> = ApiCollection {
 const JOIN_TOKENS: ApiCollection<JoinTokenInfo> = ApiCollection {
     path: "/api/v1/join-tokens",
     table: CliTable {
-        id: |it| it.id().text(),
+        id: |it| it.id.clone(),
         columns: &[
-            column("ID", Keep, |it| it.id().text()),
-            column("ROLE", Keep, |it| it.role().text()),
+            column("ID", Keep, |it| it.id.clone()),
+            column("ROLE", Keep, |it| it.role.clone()),
             column("USED", Keep, uses),
-            column("EXPIRES", Keep, |it| cells::time(it.expires_ms().get())),
+            column("EXPIRES", Keep, |it| cells::time(it.expires_ms)),
         ],
     },
 };
 
 /// The same items in `darner manager token list`, where the id is called a number.
 pub(crate) const LOCAL_JOIN_TOKENS: ApiTable<JoinTokenInfo> = CliTable {
-    id: |it| it.id().text(),
+    id: |it| it.id.clone(),
     columns: &[
-        column("NUMBER", Keep, |it| it.id().text()),
-        column("ROLE", Keep, |it| it.role().text()),
+        column("NUMBER", Keep, |it| it.id.clone()),
+        column("ROLE", Keep, |it| it.role.clone()),
         column("USED", Keep, uses),
-        column("EXPIRES", Keep, |it| cells::time(it.expires_ms().get())),
+        column("EXPIRES", Keep, |it| cells::time(it.expires_ms)),
     ],
 };
 
 /// Says when a new token expires. Standard output has only the token.
-fn say_expiry(expires_ms: Option<u64>, lifetime: Duration) {
+fn say_expiry(expires_ms: impl TryInto<u64>, lifetime: Duration) {
     let lifetime = darner_service::values::show_duration(lifetime);
     let end = cells::time(expires_ms);
     say(format_args!(
@@ -67,9 +67,9 @@ fn say_expiry(expires_ms: Option<u64>, lifetime: Duration) {
     ));
 }
 
-fn uses(token: &ApiJson<JoinTokenInfo>) -> String {
-    let used = token.used().text();
-    match token.uses().get() {
+fn uses(token: &WithJson<JoinTokenInfo>) -> String {
+    let used = token.used;
+    match token.uses {
         None => format!("{used}/any"),
         Some(uses) => format!("{used}/{uses}"),
     }
@@ -87,24 +87,24 @@ impl JoinTokenOutput {
     pub(crate) fn print(
         &self,
         output: &OutputFlags,
-        token: &ApiJson<MadeJoinToken>,
+        token: &WithJson<MadeJoinToken>,
         lifetime: Duration,
     ) {
         let shown = if self.print_join_command {
-            token.command()
+            &token.command
         } else {
-            token.token()
+            &token.token
         };
-        output.bare(token, &shown.text());
-        say_expiry(token.expires_ms().get(), lifetime);
+        output.bare(token, shown);
+        say_expiry(token.info.expires_ms, lifetime);
         let explains = !self.print_join_command && output.is_text() && io::stdout().is_terminal();
-        if let Some(command) = token.command().get().filter(|_| explains) {
+        if explains && !token.command.is_empty() {
             super::output::print_line(&format!(
                 "\nOn the new host, run:\n  {}",
-                cells::printable(&command)
+                cells::printable(&token.command)
             ));
         }
-        if let Some(warning) = token.warning().get() {
+        if let Some(warning) = &token.warning {
             say(format_args!("warning: {warning}"));
         }
     }
@@ -132,14 +132,14 @@ pub(crate) enum TokenSubcommand {
     /// Show an API token, without its secret
     Show {
         /// Id, as `darner token list` shows it
-        #[arg(add = live_names::ids(&TOKENS, |it| it.label().text()))]
+        #[arg(add = live_names::ids(&TOKENS, |it| it.label.clone()))]
         id: String,
     },
     /// Revoke an API token; programs that use it are refused at once
     #[command(visible_alias = "rm", aliases = ["remove", "delete"])]
     Revoke {
         /// Id, as `darner token list` shows it
-        #[arg(add = live_names::ids(&TOKENS, |it| it.label().text()))]
+        #[arg(add = live_names::ids(&TOKENS, |it| it.label.clone()))]
         id: String,
     },
 }
@@ -166,14 +166,14 @@ pub(crate) enum JoinTokenSubcommand {
     /// Show a join token, without its secret
     Show {
         /// Id, as `darner token join list` shows it
-        #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role().text()))]
+        #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role.clone()))]
         id: String,
     },
     /// Revoke a join token; processes that have joined stay
     #[command(visible_alias = "rm", aliases = ["remove", "delete"])]
     Revoke {
         /// Id, as `darner token join list` shows it
-        #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role().text()))]
+        #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role.clone()))]
         id: String,
     },
 }
@@ -192,8 +192,8 @@ impl TokenSubcommand {
                     expires_in_seconds: expires.as_secs(),
                 };
                 let token = create_token(&api.client, &new).await?;
-                api.output.bare(&token, &token.token().text());
-                say_expiry(token.expires_ms().raw().as_u64(), expires);
+                api.output.bare(&token, &token.token);
+                say_expiry(token.info.expires_ms, expires);
                 Ok(())
             }
             Self::List => api.print_list(&TOKENS, NO_FILTER).await,

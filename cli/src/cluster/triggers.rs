@@ -1,7 +1,6 @@
 //! `darner schedule` and `darner webhook`: triggers that start jobs automatically.
 
 use clap::{Subcommand, ValueEnum};
-use darner_api::ApiJson;
 use darner_api::plan::JobPlan;
 use darner_api::triggers::{Hook, MadeHook, NewHook, NewSchedule, RegistryKind, Schedule};
 
@@ -13,51 +12,50 @@ use super::live_names;
 use super::name_list::NameListArgs;
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{ApiTable, CliTable, column};
+use super::with_json::WithJson;
 
 const SCHEDULES: ApiCollection<Schedule> = ApiCollection {
     path: "/api/v1/schedules",
     table: CliTable {
-        id: |it| it.name().text(),
+        id: |it| it.name.clone(),
         columns: &[
-            column("NAME", Keep, |it| it.name().text()),
-            column("CRON", Keep, |it| it.cron().text()),
+            column("NAME", Keep, |it| it.name.clone()),
+            column("CRON", Keep, |it| it.cron.clone()),
             column("NEXT", Keep, next_cell),
-            column("TO", Omit, |it| {
-                cells::target(&it.job().to(), &it.job().unpack())
-            }),
-            column("LAST JOB", Keep, |it| it.last_job().text()),
-            column("TROUBLE", Below, |it| it.trouble().text()),
-            column("IMAGES AND FILES", Below, |it| {
-                cells::content_cell(&it.job())
-            }),
+            column("TO", Omit, |it| cells::target(&it.job.to, it.job.unpack)),
+            column("LAST JOB", Keep, |it| cells::optional(&it.last_job)),
+            column("TROUBLE", Below, |it| cells::optional(&it.trouble)),
+            column("IMAGES AND FILES", Below, |it| cells::content_cell(&it.job)),
         ],
     },
 };
 
 const NEW_SCHEDULE: ApiTable<Schedule> = CliTable {
-    id: |it| it.name().text(),
+    id: |it| it.name.clone(),
     columns: &[
-        column("NAME", Keep, |it| it.name().text()),
+        column("NAME", Keep, |it| it.name.clone()),
         column("NEXT", Keep, next_cell),
-        column("TROUBLE", Below, |it| it.trouble().text()),
+        column("TROUBLE", Below, |it| cells::optional(&it.trouble)),
     ],
 };
 
-fn next_cell(schedule: &ApiJson<Schedule>) -> String {
-    cells::time(schedule.next_ms().raw().as_u64())
+fn next_cell(schedule: &WithJson<Schedule>) -> String {
+    cells::time(schedule.next_ms)
 }
 
 const WEBHOOKS: ApiCollection<Hook> = ApiCollection {
     path: "/api/v1/webhooks",
     table: CliTable {
-        id: |it| it.name().text(),
+        id: |it| it.name.clone(),
         columns: &[
-            column("NAME", Keep, |it| it.name().text()),
-            column("KIND", Keep, |it| it.kind().text()),
-            column("REGISTRY", Shorten, |it| it.registry().text()),
-            column("TO", Omit, |it| cells::target(&it.to(), &it.unpack())),
+            column("NAME", Keep, |it| it.name.clone()),
+            column("KIND", Keep, |it| it.text("/kind")),
+            column("REGISTRY", Shorten, |it| it.settings.registry.clone()),
+            column("TO", Omit, |it| {
+                cells::target(&it.settings.to, it.settings.unpack)
+            }),
             column("REPOSITORIES", Below, |it| {
-                cells::with_spaces(&it.repositories())
+                it.settings.repositories.join(" ")
             }),
         ],
     },
@@ -65,10 +63,10 @@ const WEBHOOKS: ApiCollection<Hook> = ApiCollection {
 
 /// `-q` prints the secret, which cannot be read later.
 const NEW_WEBHOOK: ApiTable<MadeHook> = CliTable {
-    id: |it| it.secret().text(),
+    id: |it| it.secret.clone(),
     columns: &[
-        column("PATH", Keep, |it| it.path().text()),
-        column("SECRET", Keep, |it| it.secret().text()),
+        column("PATH", Keep, |it| it.path.clone()),
+        column("SECRET", Keep, |it| it.secret.clone()),
     ],
 };
 
@@ -80,7 +78,7 @@ pub(crate) enum ScheduleSubcommand {
     /// Show a schedule
     Show {
         /// The schedule
-        #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron().text()))]
+        #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron.clone()))]
         name: String,
     },
     /// Create a schedule
@@ -99,7 +97,7 @@ pub(crate) enum ScheduleSubcommand {
     #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The schedule
-        #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron().text()))]
+        #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron.clone()))]
         name: String,
     },
 }
@@ -122,7 +120,7 @@ pub(crate) enum WebhookSubcommand {
     /// Show a webhook, without its secret
     Show {
         /// The webhook
-        #[arg(add = live_names::ids(&WEBHOOKS, |it| it.registry().text()))]
+        #[arg(add = live_names::ids(&WEBHOOKS, |it| it.settings.registry.clone()))]
         name: String,
     },
     /// Create a webhook, and print its path and secret; the secret is not shown again
@@ -145,7 +143,7 @@ pub(crate) enum WebhookSubcommand {
     #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The webhook
-        #[arg(add = live_names::ids(&WEBHOOKS, |it| it.registry().text()))]
+        #[arg(add = live_names::ids(&WEBHOOKS, |it| it.settings.registry.clone()))]
         name: String,
     },
 }

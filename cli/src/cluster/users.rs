@@ -14,10 +14,10 @@ use super::table::{CliTable, column};
 pub(super) const USERS: ApiCollection<Account> = ApiCollection {
     path: "/api/v1/users",
     table: CliTable {
-        id: |it| it.name().text(),
+        id: |it| it.name.clone(),
         columns: &[
-            column("NAME", Keep, |it| it.name().text()),
-            column("ROLE", Keep, |it| it.role().text()),
+            column("NAME", Keep, |it| it.name.clone()),
+            column("ROLE", Keep, |it| it.text("/role")),
         ],
     },
 };
@@ -41,7 +41,7 @@ pub(crate) enum UserSubcommand {
     /// Show an account
     Show {
         /// The account
-        #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
+        #[arg(add = live_names::ids(&USERS, |it| it.text("/role")))]
         name: String,
     },
     /// Create an account; its password is read from standard input
@@ -55,7 +55,7 @@ pub(crate) enum UserSubcommand {
     /// Change the role of an account; its sessions end
     Role {
         /// The account
-        #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
+        #[arg(add = live_names::ids(&USERS, |it| it.text("/role")))]
         name: String,
         /// The new role
         role: AccountRoleArg,
@@ -66,7 +66,7 @@ pub(crate) enum UserSubcommand {
     #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The account
-        #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
+        #[arg(add = live_names::ids(&USERS, |it| it.text("/role")))]
         name: String,
     },
 }
@@ -101,7 +101,7 @@ impl UserSubcommand {
                 api.update(&USERS, &name, Method::PATCH, change).await?
             }
         };
-        api.output.custom(&account, &account.name().text(), || {});
+        api.output.custom(&account, &account.name, || {});
         Ok(())
     }
 }

@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use darner_api::ApiJson;
 use darner_api::jobs::{ItemState, JobItem, JobPhase, ShownJob};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::job_tables::{JOBS, item_state, print_job};
+use super::with_json::WithJson;
 use crate::run::{INTERRUPTED, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientE
     };
     drop(progress);
     print_job(api, &job);
-    Ok(if job.phase().is(JobPhase::Done) {
+    Ok(if job.is("/phase", JobPhase::Done) {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -52,13 +52,13 @@ async fn poll_until_ended(
     api: &ApiSession,
     id: &str,
     progress: &mut JobProgress,
-) -> Result<ApiJson<ShownJob>, ClientError> {
+) -> Result<WithJson<ShownJob>, ClientError> {
     let mut failures = 0;
     loop {
         match api.client.get::<ShownJob>(&JOBS.item(id)?).await {
             Ok(job) => {
                 failures = 0;
-                if !job.phase().is(JobPhase::Running) {
+                if !job.is("/phase", JobPhase::Running) {
                     return Ok(job);
                 }
                 if let Some(line) = progress.update(&job) {
@@ -96,20 +96,20 @@ impl JobProgress {
     }
 
     /// Updates the progress. Returns a line if there is no bar and one is due.
-    fn update(&mut self, job: &ApiJson<ShownJob>) -> Option<String> {
-        let items = job.items().elements();
+    fn update(&mut self, shown: &WithJson<ShownJob>) -> Option<String> {
+        let items = shown.parts("/items", &shown.job.items);
         let parts: u64 = items.iter().map(part).sum();
         let count = items.len() as u64;
         self.position = self.position.max(parts.checked_div(count).unwrap_or(0));
         let done = items
             .iter()
-            .filter(|item| item.state().is(ItemState::Done))
+            .filter(|item| item.state == ItemState::Done)
             .count();
-        let bytes = items.iter().filter_map(|item| item.bytes().get()).sum();
+        let bytes = items.iter().map(|item| item.held.bytes).sum();
         let percent = self.position * 100 / FULL_PROGRESS;
         let bytes = ByteSize::b(bytes);
         let mut line = format!("{percent} %, {done} of {count} done, {bytes} on nodes");
-        if job.unpack().is(true) {
+        if shown.job.unpack {
             let are = |state: &str| {
                 items
                     .iter()
@@ -146,18 +146,18 @@ impl Drop for JobProgress {
 }
 
 /// How much of one image is on one node, of [`FULL_PROGRESS`].
-fn part(item: &ApiJson<JobItem>) -> u64 {
-    if item.state().is(ItemState::Done) {
+fn part(item: &WithJson<JobItem>) -> u64 {
+    if item.state == ItemState::Done {
         return FULL_PROGRESS;
     }
     // Runtimes report no progress, so unpacking counts as the second half.
-    let download = if item.unpack().is_null() {
+    let download = if item.json["unpack"].is_null() {
         FULL_PROGRESS
     } else {
         FULL_PROGRESS / 2
     };
-    let part = item.bytes().get().unwrap_or(0).saturating_mul(download);
-    part.checked_div(item.total_bytes().get().unwrap_or(0))
+    let part = item.held.bytes.saturating_mul(download);
+    part.checked_div(item.held.total_bytes)
         .unwrap_or(0)
         .min(download)
 }
@@ -168,6 +168,10 @@ mod tests {
 
     use super::*;
 
+    fn shown_job(json: Value) -> WithJson<ShownJob> {
+        WithJson::parse(&reqwest::Method::POST, JOBS.path, json).unwrap()
+    }
+
     #[test]
     fn progress_never_goes_back() {
         let mut progress = JobProgress::new(false);
@@ -175,7 +179,7 @@ mod tests {
         let mut update = |items: Value| {
             progress.last_line = None;
             progress
-                .update(&ApiJson::new(json!({ "items": items })))
+                .update(&shown_job(json!({ "items": items })))
                 .unwrap()
         };
         let line = update(json!([
@@ -200,7 +204,7 @@ mod tests {
     fn a_downloaded_image_is_not_unpacked_yet() {
         let downloaded =
             json!({ "state": "running", "unpack": "kubelet", "bytes": 5, "total_bytes": 5 });
-        let job = ApiJson::new(json!({ "unpack": true, "items": [downloaded] }));
+        let job = shown_job(json!({ "unpack": true, "items": [downloaded] }));
         let line = JobProgress::new(false).update(&job).unwrap();
         assert_eq!(
             line,
@@ -211,7 +215,7 @@ mod tests {
     #[test]
     fn lines_are_rate_limited() {
         let mut progress = JobProgress::new(false);
-        let job = ApiJson::new(json!({ "items": [] }));
+        let job = shown_job(json!({ "items": [] }));
         assert!(progress.update(&job).is_some());
         assert!(progress.update(&job).is_none());
     }

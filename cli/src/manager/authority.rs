@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Subcommand, ValueEnum};
-use darner_api::ApiJson;
 use darner_api::members::JoinTokenInfo;
 use darner_manager::authority::join_address::JoinAddress;
 use darner_manager::authority::{Authority, RevokeOutcome};
@@ -17,7 +16,7 @@ use darner_service::settings::Settings;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::json;
 
-use crate::cluster::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, live_names};
+use crate::cluster::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, WithJson, live_names};
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
@@ -118,7 +117,8 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
                 let (command, warning) = (address.command(&token), address.warning());
                 // The fields of the API's response that are known without reading the token back.
                 let made = json!({ "token": token, "command": command, "warning": warning, "expires_ms": end.saturating_mul(1000) });
-                shown.print(&output, &ApiJson::new(made), expires);
+                let made = WithJson::parse(&reqwest::Method::POST, "/api/v1/join-tokens", made)?;
+                shown.print(&output, &made, expires);
                 Ok(())
             };
             with_authority(settings, create).await
@@ -178,7 +178,7 @@ pub(super) async fn rotate(rotate: Rotate) -> ExitCode {
 /// Prints the tokens with the fields that the API has for them.
 async fn list(authority: Authority, output: &OutputFlags) -> anyhow::Result<()> {
     let tokens = authority.tokens().await?.into_iter();
-    let tokens = tokens.map(|token| ApiJson::of(&JoinTokenInfo::from(token)));
+    let tokens = tokens.map(|token| WithJson::of(JoinTokenInfo::from(token)));
     output.list(&LOCAL_JOIN_TOKENS, tokens.collect());
     Ok(())
 }

@@ -44,6 +44,9 @@ const COMMANDS: [&str; 26] = [
     "user role ci operator",
 ];
 
+/// In place of a response: the mock manager returns the body of the request.
+const ECHO: &str = "echo";
+
 /// A user who is logged in to the manager at an address.
 struct LoggedInUser(TempDir);
 
@@ -121,7 +124,9 @@ fn respond(api: &Value, mut tcp: &TcpStream) {
     request.read_exact(&mut body).unwrap();
     let (method, path) = head[0].split_once(" /api/v1/").unwrap();
     let path = path.split([' ', '?']).next().unwrap();
+    let sent = serde_json::from_slice(&body).unwrap_or_default();
     let body = &api[format!("{method} {path}")];
+    let body = if body == ECHO { &sent } else { body };
     let status = if body.is_null() { 404 } else { 200 };
     write!(tcp, "HTTP/1.1 {status} \r\nconnection: close\r\n\r\n{body}").unwrap();
 }
@@ -219,7 +224,7 @@ fn ls_stays_a_filter_of_images_and_pulls_and_gets_a_note() {
 fn top_counts_tasks_and_not_the_downloads_of_each_node() {
     let user = LoggedInUser::at_manager_with(json!({
         "GET overview": { "mirrors": 5, "seeds": 1, "schedulers": 1, "running": 18 },
-        "GET tasks": { "tasks": 3 },
+        "GET tasks": { "tasks": 3, "answering": 1 },
     }));
     let top = words(&user, "top --times 1");
     assert!(
@@ -305,7 +310,7 @@ fn commands_pass_on_the_fields_and_values_of_a_later_manager() {
         "GET nodes/n/disk": { "node": "n", "items": [{ "kind": "novel", "later": 1 }] },
         "GET jobs/j": { "phase": "novel", "items": [{ "state": "novel", "later": 1 }] },
         "GET imports": { "items": [{ "state": "novel", "later": 1 }] },
-        "GET pulls": { "items": [{ "main_source": "novel", "later": 1 }] },
+        "GET pulls": { "items": [{ "id": "0123456789ab", "repository": "r.example/a", "main_source": "novel", "later": 1 }] },
         "GET webhooks": { "items": [{ "kind": "novel", "pod": { "later": 1 } }] },
     }));
     for line in [
@@ -324,9 +329,53 @@ fn commands_pass_on_the_fields_and_values_of_a_later_manager() {
 }
 
 #[test]
+fn an_edit_changes_one_field_and_keeps_those_of_a_later_manager() {
+    let registry = json!({ "registry": "a.example", "later": 1 });
+    let rules =
+        json!({ "later": 2, "limits": { "later": 3, "upload": 4 }, "upstreams": [registry] });
+    let stored = json!({ "position": 1, "members": { "later": 5 }, "rules": rules });
+    let user =
+        LoggedInUser::at_manager_with(json!({ "GET clusters/c": stored, "PUT clusters/c": ECHO }));
+    for (edit, field, value) in [
+        (
+            "limit c --upload none --download 1MB/s",
+            "limits",
+            json!({ "later": 3, "download": 1_000_000 }),
+        ),
+        ("block c a.example/b", "blocked", json!(["a.example/b"])),
+        (
+            "registry c b.example --defaults",
+            "upstreams",
+            json!([registry, { "registry": "b.example" }]),
+        ),
+    ] {
+        let mut expected = stored.clone();
+        expected["rules"][field] = value;
+        let sent = words(&user, &format!("cluster {edit} -o json"));
+        assert_eq!(sent.parse::<Value>().unwrap(), expected, "{edit}");
+    }
+}
+
+#[test]
+fn an_unknown_health_or_phase_is_no_success() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET overview": { "health": "novel", "problems": [{ "severity": "grave", "what": "x" }] },
+        "GET jobs/j": { "phase": "novel", "items": [{ "state": "paused" }] },
+    }));
+    for (line, status, text) in [("status", 3, "grave: x"), ("job wait j", 1, "paused")] {
+        let output = user.run(line);
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains(text),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
 fn the_list_of_pulls_says_why_one_failed() {
     let user = LoggedInUser::at_manager_with(json!({
-        "GET pulls": { "items": [{ "problem": "unavailable", "detail": "answered 503" }] },
+        "GET pulls": { "items": [{ "id": "0123456789ab", "repository": "r.example/a", "problem": "unavailable", "detail": "answered 503" }] },
     }));
     assert!(words(&user, "pulls").ends_with("no source delivered (answered 503)"));
 }

@@ -62,7 +62,7 @@ pub struct ChangedCluster {
 }
 
 /// A cluster as stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Kept))]
 pub struct StoredCluster {
     /// Its name.

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// An image in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ImageSummary {
     /// `registry/repository`
@@ -33,7 +33,7 @@ pub struct ImageSummary {
 }
 
 /// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ShownImage {
     /// The digest of its manifest.
@@ -55,7 +55,7 @@ pub struct ShownImage {
 }
 
 /// The name of an image in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ImageName {
     /// `registry/repository`
@@ -67,7 +67,7 @@ pub struct ImageName {
 }
 
 /// A blob of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ImageBlob {
     /// Its digest.
@@ -81,7 +81,7 @@ pub struct ImageBlob {
 }
 
 /// A node that holds at least a part of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ImageHolder {
     /// The node.
@@ -97,7 +97,7 @@ pub struct ImageHolder {
 }
 
 /// A removal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ShownRemoval {
     /// Increases with every removal.
@@ -123,7 +123,7 @@ pub struct ShownRemoval {
 }
 
 /// Which nodes have an image, are pulling it, and lack it.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ImageRollout {
     /// The full name; for a model, with the commit that nodes hold.
@@ -178,7 +178,7 @@ impl RolloutAnswer {
 }
 
 /// A node in a rollout.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RolloutNode {
     /// Its id.
@@ -190,7 +190,7 @@ pub struct RolloutNode {
 }
 
 /// The state of an image on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub enum RolloutState {

@@ -651,7 +651,7 @@ pub enum UnpackStage {
 }
 
 /// A job with its phase.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ShownJob {
     /// Its phase.

@@ -2,7 +2,7 @@
 //! types. Pure.
 //!
 //! The commands write requests, and the manager parses them strictly. The manager writes responses, and the commands
-//! read them through [`ApiJson`], because that manager may be of an earlier or a later version.
+//! [fit them to the types](schema), because that manager may be of an earlier or a later version.
 //!
 //! The doc comments of the types are the descriptions in `docs/reference/openapi.json`.
 
@@ -11,7 +11,6 @@ pub mod finding;
 pub mod images;
 pub mod imports;
 pub mod jobs;
-mod json;
 pub mod members;
 pub mod name;
 pub mod overview;
@@ -20,9 +19,8 @@ pub mod pins;
 pub mod plan;
 pub mod problem;
 pub mod pulls;
+pub mod schema;
 pub mod sites;
 pub mod tasks;
 pub mod triggers;
 pub mod users;
-
-pub use json::ApiJson;

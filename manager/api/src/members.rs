@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub const JOIN_TOKEN_SECONDS: RangeInclusive<u64> = 60..=366 * 24 * 3600;
 
 /// A member of the cluster, as it describes itself.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Member))]
 pub struct MemberInfo {
     /// Its id; one id in two roles is two members.
@@ -63,7 +63,7 @@ pub enum NodePresence {
 }
 
 /// A problem of a process that works nevertheless.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Degraded {
     /// The affected part, such as `runtime` or `store`.
@@ -102,7 +102,7 @@ pub struct NewJoinToken {
 }
 
 /// A join token without its secret.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct JoinTokenInfo {
     /// The id to revoke it by: its public part.
@@ -118,7 +118,7 @@ pub struct JoinTokenInfo {
 }
 
 /// A new join token.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct MadeJoinToken {
     #[serde(flatten)]

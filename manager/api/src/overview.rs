@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::sites::SiteSums;
 
 /// An overview of the cluster. Sums are over the nodes that this manager has heard, each since its own start.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Overview {
     /// Whether the cluster is well.
@@ -92,7 +92,7 @@ pub enum ClusterHealth {
 }
 
 /// How much a problem matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub enum Severity {
@@ -105,7 +105,7 @@ pub enum Severity {
 }
 
 /// Something that an operator should know.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct HealthProblem {
     /// How much it matters.
@@ -119,7 +119,7 @@ pub struct HealthProblem {
 }
 
 /// Bytes sent to clients, by the source of the first byte of each response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ServedBytes {
     /// The node's store.
@@ -133,7 +133,7 @@ pub struct ServedBytes {
 }
 
 /// A version of Darner that runs in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RunningVersion {
     /// The version, and from 0.2.0 the commit, such as `0.2.0+1a2b3c4d`.
@@ -143,7 +143,7 @@ pub struct RunningVersion {
 }
 
 /// Private repositories that need no credentials at some nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct OpenRepository {
     /// The registry and the repository; `*` stands for any text.
@@ -153,7 +153,7 @@ pub struct OpenRepository {
 }
 
 /// A node that has left the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Gone))]
 pub struct FormerNode {
     /// Its id.

@@ -1,9 +1,9 @@
 //! A page of a list.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A page of a list.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct List<T> {
     /// The items on this page.

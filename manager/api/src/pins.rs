@@ -38,7 +38,7 @@ pub struct PinPlan {
 }
 
 /// A pin, and its state on the nodes of the manager that answers.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Pin))]
 pub struct ImagePin {
     /// Its name.

@@ -1,9 +1,9 @@
 //! The sites that read layers from the cluster's relays.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A site, with its counters since the relay started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct SiteInfo {
     /// Its name.
@@ -23,7 +23,7 @@ pub struct SiteInfo {
 }
 
 /// The sums over all sites.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct SiteSums {
     /// Sites that have a key or have called.

@@ -14,7 +14,7 @@ pub enum TaskKind {
 }
 
 /// A download that is running on nodes.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TaskSummary {
     /// The digest of a layer, or the key of a file.
@@ -42,7 +42,7 @@ pub struct TaskSummary {
 }
 
 /// The running downloads.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TaskList {
     /// The downloads, those with the most participants first.
@@ -58,7 +58,7 @@ pub struct TaskList {
 }
 
 /// A range of pieces.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Run))]
 pub struct PieceRange {
     /// The first piece, from 0.
@@ -68,7 +68,7 @@ pub struct PieceRange {
 }
 
 /// A participant of a task.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TaskNode {
     /// The node.
@@ -88,7 +88,7 @@ pub struct TaskNode {
 }
 
 /// A running download with its participants.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ShownTask {
     #[serde(flatten)]

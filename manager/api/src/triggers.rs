@@ -24,7 +24,7 @@ pub struct NewSchedule {
 }
 
 /// A schedule and its last result.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Schedule {
     /// Its name.
@@ -107,7 +107,7 @@ pub enum RegistryKind {
 }
 
 /// A webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Hook {
     /// Its name, the last part of the path that the registry calls.
@@ -123,7 +123,7 @@ pub struct Hook {
 }
 
 /// A new webhook.
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 #[allow(missing_debug_implementations, reason = "holds a secret")]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct MadeHook {

@@ -21,7 +21,7 @@ pub enum UserRole {
 }
 
 /// An account of the API.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Account {
     /// The name to log in with.
@@ -35,7 +35,7 @@ pub struct Account {
 }
 
 /// The authenticated caller.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Me {
     /// The account.
@@ -100,7 +100,7 @@ pub struct LogIn {
 }
 
 /// A new session; its secret is in the cookie.
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 #[allow(missing_debug_implementations, reason = "holds a secret")]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Begun))]
 pub struct StartedSession {
@@ -142,7 +142,7 @@ pub struct NewToken {
 }
 
 /// A token as shown in lists, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TokenInfo {
     /// The id to revoke it by.
@@ -160,7 +160,7 @@ pub struct TokenInfo {
 }
 
 /// A new token.
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 #[allow(missing_debug_implementations, reason = "holds a secret")]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct MadeToken {

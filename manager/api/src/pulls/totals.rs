@@ -65,7 +65,7 @@ pub struct TrafficSums {
 }
 
 /// The traffic that was saved in a period.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Savings {
     /// The answer in one line, for people.
@@ -87,7 +87,7 @@ pub struct Savings {
 }
 
 /// The traffic of all tags of an image, or of a model.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RepositorySavings {
     /// `registry/repository`, or `hf://…` for a model.
@@ -99,7 +99,7 @@ pub struct RepositorySavings {
 }
 
 /// The traffic of an hour or a day, as far as that is in the period.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct SavingsStep {
     /// Its start, as Unix time in ms.
@@ -109,7 +109,7 @@ pub struct SavingsStep {
 }
 
 /// The pulls that mirrors left to registries in a period.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct BypassList {
     /// The answer in one line, for people.
@@ -121,7 +121,7 @@ pub struct BypassList {
 }
 
 /// The pulls from one registry that bypassed the mirror for one reason.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RegistryBypass {
     /// Null for the registries beyond the limit of names.
