@@ -26,11 +26,11 @@ use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service_kubernetes::KubernetesError;
 
+use crate::database::audit::AuditEntry;
 use crate::database::authority as stored;
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
-use crate::users::audit::AuditEntry;
 
 pub mod issue;
 pub mod join_address;
@@ -44,7 +44,7 @@ pub mod state;
 pub(crate) mod tests;
 
 use issue::{CertificateError, CertificateOrder};
-pub(crate) use local::identity;
+
 pub use revoke::RevokeOutcome;
 use seal::{Seal, SealError};
 use standing_tokens::StandingTokens;

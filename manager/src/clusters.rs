@@ -19,12 +19,12 @@ use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
 use crate::authority::seal::{Seal, SealError};
+use crate::database::audit;
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::members::Members;
 use crate::users::accounts::decode;
-use crate::users::audit;
 
 pub mod assignment;
 mod destinations;

@@ -30,6 +30,7 @@ use sqlx::pool::PoolConnection;
 use sqlx::{Any, AnyConnection, AnyPool, Transaction};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
+pub mod audit;
 pub(crate) mod authority;
 pub mod backup;
 pub(crate) mod batch;

@@ -23,7 +23,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::members::Members;
 use crate::membership::{MAX_MIRRORS, MemberKey};
-use crate::users::now;
+use crate::time::now;
 
 pub mod history;
 pub(crate) mod history_file;
@@ -34,7 +34,7 @@ use reads::RegistryReads;
 
 /// Interval between checks for nodes that have left, and between points of the history.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of totals in [`CounterBoard::history`].
+/// The number of values in [`ClusterTraffic`]. The history and its file keep them as an array.
 pub const CLUSTER_TOTALS: usize = 7;
 /// Steps of a chart of the whole cluster.
 const CLUSTER_STEPS: i64 = 360;
@@ -46,6 +46,34 @@ const RATE_WINDOW_MS: i64 = 10_000;
 const MAX_REGISTRIES: usize = 256;
 /// How many former nodes are remembered: all of them may return at once.
 const MAX_FORMER_MEMBERS: usize = MAX_MIRRORS;
+
+/// The traffic of the whole cluster: totals, or rates per second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClusterTraffic {
+    /// Bytes sent to clients.
+    pub served: BytesBySource,
+    pub upstream_bytes: u64,
+    pub upstream_requests: u64,
+    /// Bytes sent to other nodes.
+    pub uploaded_bytes: u64,
+}
+
+impl From<[u64; CLUSTER_TOTALS]> for ClusterTraffic {
+    fn from(values: [u64; CLUSTER_TOTALS]) -> Self {
+        let [store, peer, seed, upstream, read, requests, uploaded] = values;
+        Self {
+            served: BytesBySource {
+                store,
+                peer,
+                seed,
+                upstream,
+            },
+            upstream_bytes: read,
+            upstream_requests: requests,
+            uploaded_bytes: uploaded,
+        }
+    }
+}
 
 /// The nodes' counters. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -374,15 +402,14 @@ impl CounterBoard {
         Some(self.reads.get(registry)?.failed).filter(FailedReads::is_failing)
     }
 
-    /// The cluster's history, oldest first: bytes sent to clients from the store, peers, seeds and registries,
-    /// bytes and requests from registries, and bytes sent to other nodes, all since the first report of each node.
+    /// The cluster's history, oldest first: the [`ClusterTraffic`] since the first report of each node.
     pub fn history(&self, span: ChartSpan) -> Vec<Point<CLUSTER_TOTALS>> {
         self.series.points(span).collect()
     }
 
     /// The current rates per second of the values in [`Self::history`].
-    pub fn rates(&self) -> [u64; CLUSTER_TOTALS] {
-        self.series.rate(RATE_WINDOW_MS)
+    pub fn rates(&self) -> ClusterTraffic {
+        self.series.rate(RATE_WINDOW_MS).into()
     }
 
     /// A node's history: bytes sent to clients, sent to other nodes, and read from registries.

@@ -12,10 +12,10 @@
 //! for them; [`jobs`] loads images onto nodes ahead of time; [`figures`] sums the members'
 //! counters; [`images`] lists which nodes hold which images, and [`removals`] removes them;
 //! [`pulls`] keeps records of pulls and totals of traffic;
-//! [`swarms`] asks schedulers for running downloads. [`rpc`] serves members over gRPC, [`api`]
-//! serves people and programs over HTTP, and `console` renders the API's data as web pages.
+//! [`swarms`] asks schedulers for running downloads. [`rpc`] serves members over gRPC. `operations` has what
+//! people and programs can do; `api` offers that as JSON and `console` as web pages, and `web` serves both.
 
-pub mod api;
+mod api;
 pub mod authority;
 pub mod clusters;
 mod console;
@@ -30,6 +30,7 @@ pub mod members;
 pub mod membership;
 pub mod metrics;
 pub mod oidc;
+mod operations;
 pub mod pulls;
 pub mod random;
 pub mod removals;
@@ -37,4 +38,6 @@ pub mod rpc;
 pub mod server;
 mod sites;
 pub mod swarms;
+mod time;
 pub mod users;
+mod web;

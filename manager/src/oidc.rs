@@ -7,7 +7,6 @@
 //! user's role follows from its groups, and is updated at every login.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,9 +17,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::random;
+use crate::time::now;
 use crate::users::credentials::NewSession;
 use crate::users::external::{self, ExternalUser, LoginOutcome, PendingLogin};
-use crate::users::now;
 
 mod provider;
 #[cfg(test)]
@@ -33,8 +32,6 @@ pub use token::TokenError;
 use provider::Provider;
 use token::{ExpectedClaims, IdTokenClaims};
 
-/// Timeout of a login: users may have to look up a password.
-pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The path that the provider redirects browsers to.
 pub const CALLBACK: &str = "/oidc/callback";
 /// Matches every user.

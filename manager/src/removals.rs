@@ -20,7 +20,7 @@ use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 use crate::membership::unheard::{NodeContact, summarise};
 use crate::membership::{MemberKey, MembershipState};
-use crate::users::now;
+use crate::time::now;
 
 mod rows;
 #[cfg(test)]

@@ -20,10 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::listener::ApiListener;
 use crate::api::tls::{Tls, TlsError, TlsFiles};
-use crate::api::{Api, ApiParts};
 use crate::authority::join_address::JoinAddress;
 use crate::authority::seal::Seal;
-use crate::authority::{self, Authority, ClusterAuthorityError};
+use crate::authority::{Authority, ClusterAuthorityError};
 use crate::clusters::{ClusterError, Clusters};
 use crate::database::members::{StoredMembers, departures};
 use crate::database::members_writer::MembersWriter;
@@ -38,6 +37,7 @@ use crate::members::Members;
 use crate::membership::Timing;
 use crate::metrics::ManagerMetrics;
 use crate::oidc::{OidcLogin, ProviderError};
+use crate::operations::{self, Api, ApiParts};
 use crate::pulls::metrics::PullReportMetrics;
 use crate::pulls::writer::PullReportWriter;
 use crate::removals::Removals;
@@ -45,7 +45,7 @@ use crate::swarms::SwarmsCache;
 use crate::users::credentials;
 use crate::users::local::{LocalAccountError, create_first_admin};
 use crate::users::password::{PasswordError, PasswordHasher, check_length};
-use crate::{api, kubernetes, rpc};
+use crate::{kubernetes, rpc, web};
 
 #[cfg(test)]
 mod tests;
@@ -154,7 +154,7 @@ impl ManagerInstance {
             .await
             .map_err(ManagerStartError::Database)?;
         let (identity, authority) =
-            authority::identity(&database, settings, identity_metrics, shutdown).await?;
+            open_identity(&database, settings, identity_metrics, shutdown).await?;
         if let Some(authority) = &authority {
             members.trust(
                 authority
@@ -206,11 +206,11 @@ impl ManagerInstance {
         served.is_temporary =
             manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
         let served = Arc::new(served);
-        api::health::metrics::export(&served, registry);
+        operations::health::metrics::export(&served, registry);
         let tls = tls(manager)?;
         kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
         Ok(Self {
-            history_file: HistoryFile::restore(&settings.data_dir, &counters, crate::users::now()),
+            history_file: HistoryFile::restore(&settings.data_dir, &counters, crate::time::now()),
             served,
             invitation,
             tls,
@@ -310,7 +310,7 @@ impl ManagerInstance {
             Some(tls) => ApiListener::Tls(tls.listen(api, &shutdown)),
             None => ApiListener::Plain(api),
         };
-        shutdown.spawn(async move { api::serve(api, Api::clone(&served)).await });
+        shutdown.spawn(async move { web::serve(api, Api::clone(&served)).await });
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));
@@ -330,6 +330,30 @@ impl ManagerInstance {
     }
 }
 
+/// The manager's own identity, and the authority that issued it; no authority in plain-text
+/// clusters.
+async fn open_identity(
+    database: &ManagerDatabase,
+    settings: &Settings,
+    metrics: &IdentityMetrics,
+    shutdown: &ProcessShutdown,
+) -> Result<(ProcessIdentity, Option<Authority>), ManagerStartError> {
+    if settings.identity.insecure {
+        return Ok((ProcessIdentity::insecure(metrics), None));
+    }
+    let authority = Authority::open(database.clone(), settings).await;
+    let authority = authority.map_err(ManagerStartError::Authority)?;
+    let identity = match settings.identity.files {
+        Some(_) => ProcessIdentity::open(settings, PeerRole::Manager, metrics, shutdown).await,
+        None => {
+            let issuer = authority.issuer(PeerRole::Manager, settings.node.id.clone());
+            ProcessIdentity::issued(issuer, metrics, shutdown).await
+        }
+    };
+    let identity = identity.map_err(ManagerStartError::Identity)?;
+    Ok((identity, Some(authority)))
+}
+
 /// Binds the gRPC listener for members and the HTTP listener of the API.
 async fn listen(
     manager: &settings::ManagerSettings,
@@ -339,7 +363,7 @@ async fn listen(
     let rpc = rpc.await;
     let rpc = rpc.map_err(|source| ManagerStartError::Listen { listen, source })?;
     let listen = manager.api_listen;
-    let api = Listener::bind(listen, api::MAX_CONNECTIONS);
+    let api = Listener::bind(listen, web::MAX_CONNECTIONS);
     let api = api.await;
     let api = api.map_err(|source| ManagerStartError::Api { listen, source })?;
     Ok((rpc, api))

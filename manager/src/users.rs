@@ -3,16 +3,14 @@
 //!
 //! There is no default password, and no stored secret can be read back: passwords are hashed with
 //! argon2id, and everything else is stored as the SHA-256 of 256 random bits. Every change is
-//! written in one transaction with its line in the [`audit`] log. Permissions are checked in
-//! [`crate::api::access`].
+//! written in one transaction with its line in the audit log. Permissions are checked in
+//! `operations::roles`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use darner_service::clock::unix_time;
 use sha2::{Digest as _, Sha256};
 
 pub mod accounts;
-pub mod audit;
 pub mod credentials;
 pub mod external;
 pub mod local;
@@ -23,6 +21,8 @@ pub mod throttle;
 pub const SESSION: Duration = Duration::from_secs(12 * 3600);
 /// Lifetime of the setup link; every start of the manager makes a new one.
 pub const INVITATION: Duration = Duration::from_secs(24 * 3600);
+/// Timeout of a login: users may have to look up a password.
+pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum lifetime of a personal access token.
 pub const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Prefix of tokens, so that scanners for leaked secrets recognise them.
@@ -34,19 +34,9 @@ pub fn hash_of(secret: &str) -> Vec<u8> {
     Sha256::digest(secret.as_bytes()).to_vec()
 }
 
-/// The current Unix time in ms, signed as the database stores it.
-pub fn now() -> i64 {
-    milliseconds(unix_time())
-}
-
 /// The time of day (UTC) of a unix time in ms, such as `14:05`.
 pub fn clock(ms: u64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(ms);
     let written = humantime::format_rfc3339_seconds(at).to_string();
     written.get(11..16).unwrap_or_default().to_owned()
-}
-
-/// A duration in ms.
-pub fn milliseconds(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }

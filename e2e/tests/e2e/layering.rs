@@ -63,6 +63,8 @@ const OWNERS: [(&str, &[&str]); 8] = [
             "mirror/src/frontends",
             "manager/src/api",
             "manager/src/console",
+            "manager/src/operations",
+            "manager/src/web",
             "service/src/admin",
         ],
     ),

@@ -4,29 +4,27 @@
 //! change something also need the session's `X-CSRF-Token`, which pages of other sites cannot know. Credentials in URLs
 //! are ignored.
 
-use std::time::Duration;
-
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use darner_api::users::UserRole;
 use tokio::time::timeout;
 
-use super::Api;
-use super::problem::Problem;
-use crate::users::credentials::{self, ApiCaller, ApiCredential};
+use crate::operations::problem::Problem;
+use crate::operations::roles::check_role;
+use crate::operations::{Api, RESPONSE_TIMEOUT};
+use crate::users::SESSION;
+use crate::users::credentials::{self, ApiCaller, ApiCredential, NewSession};
 
 /// With the prefix `__Host-`, browsers accept the cookie only over TLS (or from this host itself)
 /// and only from this host.
 pub(crate) const COOKIE: &str = "__Host-darner";
 const CSRF: &str = "x-csrf-token";
-/// Timeout until the response begins. The database's timeouts are shorter.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a route requires of its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AccessRequirement {
+pub(crate) enum AccessRequirement {
     Public,
     /// At least this role.
     Role(UserRole),
@@ -76,7 +74,7 @@ async fn caller(
     if !method.is_safe() {
         check_csrf(headers, &caller)?;
     }
-    allowed(&caller, needs)?;
+    check_role(&caller, needs)?;
     Ok(caller)
 }
 
@@ -84,22 +82,12 @@ async fn caller(
 pub(crate) async fn identify(api: &Api, headers: &HeaderMap) -> Result<ApiCaller, Problem> {
     let found = if let Some(token) = bearer(headers)? {
         credentials::by_token(&api.database, token).await?
-    } else if let Some(secret) = cookie(headers) {
+    } else if let Some(secret) = cookie(headers, COOKIE) {
         credentials::by_session(&api.database, secret).await?
     } else {
         None
     };
     found.ok_or_else(Problem::unauthorized)
-}
-
-/// Checks that the caller has the role.
-pub(crate) fn allowed(caller: &ApiCaller, needs: UserRole) -> Result<(), Problem> {
-    if caller.role >= needs {
-        return Ok(());
-    }
-    let (has, needs) = (caller.role.as_str(), needs.as_str());
-    let why = format!("this needs the role {needs}; yours here is {has}");
-    Err(Problem::forbidden(why))
 }
 
 /// Checks the CSRF token of a session: browsers add the cookie to requests from any site's pages.
@@ -144,14 +132,29 @@ fn bearer(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     token.map(Some).ok_or_else(Problem::unauthorized)
 }
 
-/// The session's secret from the cookie.
-pub(crate) fn cookie(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let cookies = headers.get_all(header::COOKIE).iter();
     let pairs = cookies
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(';'));
     pairs
         .filter_map(|pair| pair.trim().split_once('='))
-        .find(|(name, _)| *name == COOKIE)
-        .map(|(_, secret)| secret)
+        .find(|(name, _)| *name == wanted)
+        .map(|(_, value)| value)
+}
+
+/// Sets the cookie of a session; `None` expires it.
+pub(crate) fn with_session(response: Response, session: Option<&NewSession>) -> Response {
+    let (secret, life) = session.map_or(("", 0), |it| (it.secret.reveal(), SESSION.as_secs()));
+    let cookie =
+        format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={life}");
+    with_cookie(response, &cookie)
+}
+
+pub(crate) fn with_cookie(mut response: Response, cookie: &str) -> Response {
+    if let Ok(mut cookie) = HeaderValue::try_from(cookie) {
+        cookie.set_sensitive(true);
+        response.headers_mut().append(header::SET_COOKIE, cookie);
+    }
+    response
 }

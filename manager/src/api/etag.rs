@@ -1,7 +1,7 @@
 //! Conditional requests: every response to a `GET` has an `ETag`, and a client that sends it back
 //! (`If-None-Match`, RFC 9110, section 13.1.2) gets 304 while the response would be the same.
 //!
-//! The ETag of an editable resource is its version ([`super::body::versioned`]); for anything else
+//! The ETag of an editable resource is its version ([`super::respond::version`]); for anything else
 //! it is a hash of the response.
 
 use axum::body::{Body, to_bytes};

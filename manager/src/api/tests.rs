@@ -1,23 +1,38 @@
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
+use axum::response::Response;
 use darner_api::name::Name;
 use darner_api::users::UserRole;
 use darner_proto::id::{Host, Role as MemberRole, SigningKey};
 use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::secret::Secret;
+use darner_service::shutdown::ProcessShutdown;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
 use super::access::{AccessRequirement, COOKIE};
 use super::*;
 use crate::clusters::Clusters;
+use crate::database::ManagerDatabase;
 use crate::database::testing::TestDatabase;
+use crate::figures::NodeCounterTracker;
+use crate::hooks::Hooks;
+use crate::images::ImageCatalogHandle;
+use crate::jobs::Jobs;
+use crate::jobs::pins::Pins;
+use crate::members::Members;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
+use crate::operations::ApiParts;
+use crate::removals::Removals;
+use crate::swarms::SwarmsCache;
 use crate::users::accounts::{self, AccountChange};
 use crate::users::credentials::{self, ApiCaller, ApiCredential};
+use crate::users::password::PasswordHasher;
+use crate::web::{self, MAX_CONNECTIONS};
 
 mod cluster;
 mod concealed;
@@ -26,7 +41,7 @@ mod description;
 mod filters;
 mod images;
 mod people;
-mod routes;
+pub(crate) mod routes;
 mod triggers;
 
 pub(crate) const PASSWORD: &str = "correct horse battery";
@@ -168,7 +183,10 @@ impl ApiFixture {
             request = request.header(*name, *value);
         }
         let request = request.body(Body::from(body)).unwrap();
-        let response = routes(self.api.clone()).oneshot(request).await.unwrap();
+        let response = web::router(self.api.clone())
+            .oneshot(request)
+            .await
+            .unwrap();
         let (head, body) = response.into_parts();
         let kind = head.headers.get(header::CONTENT_TYPE);
         let body = if kind.is_some_and(|kind| kind == "text/event-stream") {

@@ -5,8 +5,8 @@ use darner_service::clock::now_seconds;
 
 use super::state::{AuthorityRefusal, AuthorityState};
 use super::{Authority, ClusterAuthorityError};
+use crate::database::audit::AuditEntry;
 use crate::database::members::is_member;
-use crate::users::audit::AuditEntry;
 
 /// Whether the revoked node was known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use darner_api::clusters::{GivenPasswords, MemberRule, NodeRules, RegistryRule};
 use darner_proto::id::{Host, Role};
 
 use super::*;
+use crate::database::audit;
 use crate::database::testing::TestDatabase;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
-use crate::users::audit;
 
 fn members() -> Members {
     let metrics = ManagerMetrics::default();

@@ -1,29 +1,26 @@
 //! The members' configuration, and facts about the manager.
 
-use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::html;
 
 use super::layout::{ConsolePage, PageVisit};
-use crate::api::Api;
-use crate::api::members;
-use crate::users::credentials::ApiCaller;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
-pub(super) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-) -> Response {
-    let visit = PageVisit::new(caller, "/settings", &HeaderMap::new());
+pub(super) async fn show(State(api): State<Api>, visit: PageVisit) -> Response {
+    visit.result(page(&api, &visit).await)
+}
+
+async fn page(api: &Api, visit: &PageVisit) -> Result<ConsolePage, Problem> {
     let database = api.database.name();
-    let published = members::configuration(State(api)).await.0;
+    let published = operations::members::configuration(api, visit.authorized()?).await?;
     let between = if published.insecure {
         "plain text: [identity] insecure = true"
     } else {
         "mutual TLS 1.3"
     };
-    visit.page(&ConsolePage {
+    Ok(ConsolePage {
         title: "About".to_owned(),
         main: html! {
             dl.facts {

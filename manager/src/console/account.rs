@@ -11,13 +11,11 @@ use serde::Deserialize;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{self, ConsolePage, PageVisit, see_other};
-use crate::api::Api;
-use crate::api::access;
-use crate::api::body::{Json, Query};
+use crate::api::access::{self, with_session};
 use crate::api::client_address::ApiClientAddress;
-use crate::api::problem::Problem;
-use crate::api::session;
-use crate::users::credentials::ApiCaller;
+use crate::api::extract::{Query, SessionCookie};
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 /// Parameters of the login page: the page to open afterwards, and whether a session was just
 /// started.
@@ -115,11 +113,10 @@ fn page(title: &str, main: Markup) -> ConsolePage {
 
 pub(super) async fn log_in(
     State(api): State<Api>,
-    visitor: ApiClientAddress,
+    ApiClientAddress(from): ApiClientAddress,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let to = submitted.get("to").to_owned();
-    let page_api = api.clone();
     let login = async {
         // An invalid name is treated like a wrong one.
         let wrong = |_| {
@@ -132,18 +129,13 @@ pub(super) async fn log_in(
             name: submitted.parse("name").map_err(wrong)?,
             password: submitted.raw("password"),
         };
-        session::log_in(State(api), visitor, Json(log_in)).await
+        operations::session::log_in(&api, from, log_in).await
     };
     match login.await {
-        Ok(response) => with_session(&response, &path(&to, true)),
+        Ok(login) => with_session(see_other(&path(&to, true)), Some(&login.session)),
         Err(problem) => refused(
             &problem,
-            &login_form(
-                &page_api,
-                Some(problem.detail()),
-                submitted.get("name"),
-                &to,
-            ),
+            &login_form(&api, Some(problem.detail()), submitted.get("name"), &to),
         ),
     }
 }
@@ -172,7 +164,7 @@ fn setup_form(why: Option<&str>, submitted: &SubmittedForm) -> ConsolePage {
 
 pub(super) async fn setup(
     State(api): State<Api>,
-    visitor: ApiClientAddress,
+    ApiClientAddress(from): ApiClientAddress,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
     let login = async {
@@ -181,10 +173,10 @@ pub(super) async fn setup(
             name: submitted.parse("name")?,
             password: submitted.raw("password"),
         };
-        session::setup(State(api), visitor, Json(setup)).await
+        operations::session::setup(&api, from, setup).await
     };
     match login.await {
-        Ok(response) => with_session(&response, &path("", true)),
+        Ok(login) => with_session(see_other(&path("", true)), Some(&login.session)),
         Err(problem) => refused(&problem, &setup_form(Some(problem.detail()), &submitted)),
     }
 }
@@ -213,45 +205,38 @@ fn own_account(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     }
 }
 
-pub(super) async fn account_page(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/account", &HeaderMap::new());
+pub(super) async fn account_page(visit: PageVisit) -> Response {
     visit.page(&own_account(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn change_password(
     State(api): State<Api>,
-    visitor: ApiClientAddress,
-    Extension(caller): Extension<ApiCaller>,
+    ApiClientAddress(from): ApiClientAddress,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/account", &HeaderMap::new());
     let wanted = NewPassword {
         current: submitted.raw("current"),
         new: submitted.raw("new"),
     };
-    let changed = session::set_password(State(api), visit.extension(), visitor, Json(wanted));
+    let changed =
+        async { operations::session::set_password(&api, visit.authorized()?, from, wanted).await };
     match changed.await {
-        Ok(response) => with_session(&response, "/account"),
+        Ok(login) => with_session(see_other("/account"), Some(&login.session)),
         Err(problem) => visit.rejected(&problem, own_account(&visit, &submitted)),
     }
 }
 
-pub(super) async fn log_out(State(api): State<Api>, headers: HeaderMap) -> Response {
-    match session::log_out(State(api), headers).await {
-        Ok(ended) => with_session(&ended, "/login"),
+pub(super) async fn log_out(
+    State(api): State<Api>,
+    visit: PageVisit,
+    SessionCookie(secret): SessionCookie,
+) -> Response {
+    let ended = async { operations::session::log_out(&api, visit.authorized()?, secret).await };
+    match ended.await {
+        Ok(()) => with_session(see_other("/login"), None),
         Err(problem) => layout::problem(None, &problem),
     }
-}
-
-/// Redirects to `path` with the cookies of the API's response.
-fn with_session(api_response: &Response, path: &str) -> Response {
-    let mut response = see_other(path);
-    if let Some(cookie) = api_response.headers().get(header::SET_COOKIE) {
-        response
-            .headers_mut()
-            .insert(header::SET_COOKIE, cookie.clone());
-    }
-    response
 }
 
 /// Shows the form again, with the status and the `Retry-After` of the error.

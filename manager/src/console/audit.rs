@@ -2,9 +2,7 @@
 //!
 //! The line of a change has the object's new state. The page compares that with the object's previous line.
 
-use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::page::List;
 use maud::{Markup, html};
@@ -12,12 +10,10 @@ use maud::{Markup, html};
 use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, table};
 use super::search::{Filter, ListQuery};
 use super::text;
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::log::{self, AuditQuery};
-use crate::api::problem::Problem;
-use crate::users::audit::{self, AuditFilter, AuditLine};
-use crate::users::credentials::ApiCaller;
+use crate::database::audit::{self, AuditFilter, AuditLine};
+use crate::operations::log::AuditQuery;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 mod difference;
 
@@ -34,15 +30,12 @@ const FILTERS: &[Filter] = &[
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<AuditQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/audit", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let lines = log::list(State(api.clone()), Query(listing.query.clone()))
-            .await?
-            .0;
+        let lines = operations::log::list(&api, visit.authorized()?, listing.query.clone()).await?;
         let mut details = Vec::new();
         for line in &lines.items {
             details.push(difference::describe(

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
-use darner_api::clusters::{ClusterSettings, MemberRule, RegistryRule, StoredCluster};
+use darner_api::clusters::{ClusterSettings, MemberRule, NewCluster, RegistryRule, StoredCluster};
 use darner_api::name::Name;
-use darner_api::users::UserRole;
 use darner_service::values;
 use maud::{Markup, html};
 
@@ -20,14 +18,12 @@ use super::gate::SubmittedForm;
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
 use super::search::{ListQuery, SortKeys};
 use super::text;
-use crate::api::Api;
-use crate::api::clusters::{self as api_clusters, edit};
-use crate::api::named::{ResourceChange, name_in_path};
-use crate::api::page::Page as PageQuery;
-use crate::api::problem::Problem;
 use crate::clusters::assignment::DEFAULT;
 use crate::clusters::passwords::RegistryPasswords;
-use crate::users::credentials::ApiCaller;
+use crate::operations::named::ResourceChange;
+use crate::operations::page::Page as PageQuery;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const AT: &str = "/clusters";
 
@@ -39,10 +35,9 @@ const SORTS: SortKeys<StoredCluster> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let columns = [
         ConsoleColumn::Text("Name"),
         ConsoleColumn::Number("Position"),
@@ -55,7 +50,7 @@ pub(super) async fn list(
         listing.sort(SORTS, &mut found);
         Ok(ConsolePage {
             title: "Clusters".to_owned(),
-            actions: html! { @if visit.has_role(UserRole::Admin) { (action("/new/cluster", "Create a cluster")) } },
+            actions: html! { @if visit.may(operations::clusters::create) { (action("/new/cluster", "Create a cluster")) } },
             main: html! {
                 p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster by position that it matches, or to " code { (DEFAULT) } "." }
                 (listing.table("Clusters", columns, SORTS, found.iter().map(|cluster| row(&cluster.name, &cluster.settings)), &html! {}))
@@ -92,21 +87,16 @@ fn row(name: &str, cluster: &ClusterSettings) -> [Markup; 5] {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
-    let found = async {
-        let name = name_in_path(&name)?;
-        let found = api_clusters::get_or_404(&api, &name).await;
-        found.map(|cluster| api.shown_to(&visit.caller, cluster))
-    };
+    let found = async { operations::clusters::show(&api, visit.authorized()?, name.clone()).await };
     match found.await {
         Ok(StoredCluster { settings, version, .. }) => visit.page(&ConsolePage {
             title: format!("Cluster {name}"),
-            actions: html! { @if visit.has_role(UserRole::Admin) { (remove_button(&visit, (&name, version))) } },
+            actions: html! { @if visit.may(operations::clusters::remove) { (remove_button(&visit, (&name, version))) } },
             main: html! { (facts(&settings)) (registries(&visit, (&name, version), &settings)) },
-            forms: html! { @if visit.has_role(UserRole::Admin) { (forms(&visit, (&name, version), &settings)) } },
+            forms: html! { @if visit.may(operations::clusters::replace) { (forms(&visit, (&name, version), &settings)) } },
             ..ConsolePage::default()
         }),
         Err(problem) => visit.problem(&problem),
@@ -158,7 +148,7 @@ fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettin
             html! { (rule.max_connections.map_or("–".to_owned(), |most| most.to_string())) },
             html! { (login(rule)) },
             html! {
-                @if visit.has_role(UserRole::Admin) {
+                @if visit.may(operations::clusters::replace) {
                     (confirm_button_with(
                         visit,
                         &format!("{AT}/{}/registries/remove", of.0), "Remove", &rule.registry,
@@ -400,29 +390,29 @@ fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     }
 }
 
-pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
+pub(super) async fn new(visit: PageVisit) -> Response {
     visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let created = async {
         let name: Name = submitted.parse("name")?;
         let (position, members) = members_of(&submitted)?;
-        let settings = ClusterSettings {
+        let new = NewCluster {
+            name,
+            by: None,
             position,
             members,
-            ..ClusterSettings::default()
+            rules: Default::default(),
+            passwords: Default::default(),
         };
-        let none = RegistryPasswords::default();
-        let change = ResourceChange::new(&visit.caller, name);
-        api_clusters::create_cluster(&api, &change, &settings, none).await?;
-        Ok(change.name)
+        Ok(operations::clusters::create(&api, visit.authorized()?, new)
+            .await?
+            .name)
     };
     match created.await {
         Ok(name) => see_other(&format!("{AT}/{name}")),
@@ -500,20 +490,22 @@ impl ClusterPart {
 async fn change(
     part: ClusterPart,
     api: Api,
-    caller: ApiCaller,
+    visit: PageVisit,
     name: String,
     submitted: SubmittedForm,
 ) -> Response {
-    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let changed = async {
         let change =
             ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
-        edit(&api, &change, |cluster| part.change(&submitted, cluster)).await
+        operations::clusters::edit(&api, visit.authorized()?, &change, |cluster| {
+            part.change(&submitted, cluster)
+        })
+        .await
     };
     let Err(problem) = changed.await else {
         return see_other(&format!("{AT}/{name}"));
     };
-    let found = async { api_clusters::get_or_404(&api, &name_in_path(&name)?).await };
+    let found = async { operations::clusters::show(&api, visit.authorized()?, name.clone()).await };
     match found.await {
         Ok(StoredCluster {
             settings, version, ..
@@ -534,11 +526,11 @@ macro_rules! changes {
     ($($handler:ident: $part:ident),* $(,)?) => {$(
         pub(super) async fn $handler(
             State(api): State<Api>,
-            Extension(caller): Extension<ApiCaller>,
+            visit: PageVisit,
             Path(name): Path<String>,
             Extension(submitted): Extension<SubmittedForm>,
         ) -> Response {
-            change(ClusterPart::$part, api, caller, name, submitted).await
+            change(ClusterPart::$part, api, visit, name, submitted).await
         }
     )*};
 }
@@ -553,15 +545,14 @@ changes! {
 
 pub(super) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, AT, &HeaderMap::new());
     let removed = async {
         let change =
             ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
-        api_clusters::remove(State(api), change).await
+        operations::clusters::remove(&api, visit.authorized()?, change).await
     };
     visit.redirect(removed.await, AT)
 }

@@ -2,13 +2,11 @@
 //! which works without scripts.
 
 use axum::extract::Request;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 
 use super::gate::SubmittedForm;
 use super::layout::{ConsolePage, PageVisit};
-use crate::users::credentials::ApiCaller;
 
 /// The field with the name of what the change is about.
 const WHAT: &str = "what";
@@ -23,8 +21,6 @@ struct ConfirmedAction {
     title: &'static str,
     /// The consequences, shown on the confirmation page.
     result: &'static str,
-    /// The page to return to.
-    back: &'static str,
 }
 
 const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
@@ -32,55 +28,46 @@ const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
         path: "/users/{name}/remove",
         title: "Remove the account {}",
         result: "Its sessions and tokens end at once.",
-        back: "/users",
     },
     ConfirmedAction {
         path: "/tokens/{id}/revoke",
         title: "Revoke the token {}",
         result: "Programs that use it are refused at once.",
-        back: "/tokens",
     },
     ConfirmedAction {
         path: "/join-tokens/{id}/revoke",
         title: "Revoke the join token {}",
         result: "No process can join the cluster with it any more. Those that have joined stay.",
-        back: "/join-tokens",
     },
     ConfirmedAction {
         path: "/revocations",
         title: "Revoke the certificates of {}",
         result: "Every process refuses the node within a minute. It can join again with a join token that is created afterwards.",
-        back: "/nodes",
     },
     ConfirmedAction {
         path: "/images/{digest}/remove",
         title: "Remove the image {} from every node",
         result: "Each node removes the image and the layers that no other image needs, at once or when it returns. The next pull reads the image from the registry again.",
-        back: "/images",
     },
     ConfirmedAction {
         path: "/schedules/{name}/remove",
         title: "Remove the schedule {}",
         result: "It starts no further jobs. The jobs that it has started stay.",
-        back: "/schedules",
     },
     ConfirmedAction {
         path: "/webhooks/{name}/remove",
         title: "Remove the webhook {}",
         result: "The registry's notifications are refused from now on.",
-        back: "/schedules",
     },
     ConfirmedAction {
         path: "/clusters/{name}/registries/remove",
         title: "Remove the settings of the registry {}",
         result: "Nodes use it as their own settings say.",
-        back: "/clusters",
     },
     ConfirmedAction {
         path: "/clusters/{name}/remove",
         title: "Remove the settings of the cluster {}",
         result: "Its nodes belong to the next cluster that they match. The default cluster stays, without settings.",
-        back: "/clusters",
     },
 ];
 
@@ -116,8 +103,7 @@ pub(super) fn confirmation_page(path: &str, request: &Request) -> Option<Respons
     if submitted.sent(CONFIRMED).is_some() {
         return None;
     }
-    let caller: &ApiCaller = request.extensions().get()?;
-    let visit = PageVisit::new(caller.clone(), danger.back, &HeaderMap::new());
+    let visit: &PageVisit = request.extensions().get()?;
     let what = ["what", "id"].map(|name| submitted.get(name));
     let what = what.into_iter().find(|what| !what.is_empty());
     let title = danger.title.replace("{}", what.unwrap_or_default());
@@ -129,7 +115,7 @@ pub(super) fn confirmation_page(path: &str, request: &Request) -> Option<Respons
                 @for (name, value) in submitted.all() { input type="hidden" name=(name) value=(value); }
                 input type="hidden" name=(CONFIRMED) value="yes";
                 button.danger { (title) }
-                a.button.quiet href=(danger.back) { "Cancel" }
+                a.button.quiet href=(visit.at) { "Cancel" }
             }
         },
         ..ConsolePage::default()

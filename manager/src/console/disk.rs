@@ -1,8 +1,6 @@
 //! The images, models and files that fill a node's disk.
 
-use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::pulls::views::{count_text, item_name};
 use darner_proto::pulls::DiskItem;
@@ -14,10 +12,9 @@ use super::picture::Traffic;
 use super::pulls::{short_name, span};
 use super::search::{ListQuery, SortKeys};
 use super::text;
-use crate::api::page::Page;
-use crate::api::problem::Problem;
-use crate::api::{Api, pulls};
-use crate::users::credentials::ApiCaller;
+use crate::operations::page::Page;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const SORTS: SortKeys<DiskItem> = &[
     ("Name", |it| item_name(&it.name, it.digest).into()),
@@ -29,21 +26,20 @@ const SORTS: SortKeys<DiskItem> = &[
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    id: Path<String>,
+    visit: PageVisit,
+    Path(id): Path<String>,
     listing: Result<ListQuery<Page>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/nodes", &HeaderMap::new());
     visit.result(async { page(api, &visit, id, listing?).await }.await)
 }
 
 async fn page(
     api: Api,
     visit: &PageVisit,
-    id: Path<String>,
+    id: String,
     listing: ListQuery<Page>,
 ) -> Result<ConsolePage, Problem> {
-    let disk = pulls::disk(State(api), visit.extension(), id).await?.0;
+    let disk = operations::pulls::disk(&api, visit.authorized()?, id).await?;
     let usage = disk.usage;
     let items = listing.page(SORTS, usage.items)?.items;
     let columns = [

@@ -1,8 +1,6 @@
 //! The search field in the header: finds names, digests and ids in the forms in which pages print them.
 
-use axum::Extension;
-use axum::extract::{Path, State};
-use axum::http::HeaderMap;
+use axum::extract::State;
 use axum::response::Response;
 use darner_api::images::{ImageQuery, ImageSummary};
 use darner_api::tasks::{TaskList, TaskQuery};
@@ -13,12 +11,11 @@ use serde::Deserialize;
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, see_other, table};
 use super::search::link;
 use super::{images, pulls, tasks, text, upstreams};
-use crate::api::body::Query;
-use crate::api::page::Page;
-use crate::api::problem::Problem;
-use crate::api::{self, Api};
+use crate::api::extract::Query;
 use crate::images::DigestPrefix;
-use crate::users::credentials::ApiCaller;
+use crate::operations::page::Page;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 /// Results of each kind.
 const RESULTS: usize = 10;
@@ -31,22 +28,23 @@ pub(super) struct FindQuery {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     query: Result<Query<FindQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "", &HeaderMap::new());
-    let wanted = match &query {
-        Ok(Query(query)) => first_word(&query.q),
-        Err(problem) => return visit.problem(problem),
-    };
-    let id = || Path(wanted.to_owned());
-    if let Ok(pull) = api::pulls::show(State(api.clone()), visit.extension(), id()).await {
-        return see_other(&format!("/pulls/{}", pull.record.id));
+    let found = async { find(&api, &visit, first_word(&query?.0.q)).await };
+    found
+        .await
+        .unwrap_or_else(|problem| visit.problem(&problem))
+}
+
+async fn find(api: &Api, visit: &PageVisit, wanted: &str) -> Result<Response, Problem> {
+    if let Ok(pull) = operations::pulls::show(api, visit.authorized()?, wanted.to_owned()).await {
+        return Ok(see_other(&format!("/pulls/{}", pull.record.id)));
     }
-    if let Ok(shown) = api::jobs::show(State(api.clone()), visit.extension(), id()).await {
-        return see_other(&format!("/jobs/{}", shown.job.id));
+    if let Ok(shown) = operations::jobs::show(api, visit.authorized()?, wanted.to_owned()).await {
+        return Ok(see_other(&format!("/jobs/{}", shown.job.id)));
     }
-    visit.result(page(&api, &visit, wanted).await)
+    Ok(visit.page(&page(api, visit, wanted).await?))
 }
 
 /// A copied cell may have more tags or a remark after its name, as in `app:1, latest (private)`.
@@ -66,7 +64,7 @@ async fn page(api: &Api, visit: &PageVisit, wanted: &str) -> Result<ConsolePage,
     }
     let named = named_rows(api, visit, wanted).await?;
     let images = matching_images(api, visit, wanted).await?;
-    let running = matching_tasks(api, wanted).await?;
+    let running = matching_tasks(api, visit, wanted).await?;
     let pulled = pulls::latest(api, visit, Some(wanted), RESULTS).await?;
     page.title = format!("Search for {}", pulls::short_name(wanted));
     page.main = html! {
@@ -89,30 +87,28 @@ async fn named_rows(
     visit: &PageVisit,
     wanted: &str,
 ) -> Result<Vec<[Markup; 2]>, Problem> {
-    let (state, all) = (|| State(api.clone()), || Query(Page::default()));
+    let all = Page::default;
     let nodes = api.members.with_state(|members| {
         members
             .nodes()
             .map(|(it, _)| it.host.id.to_string())
             .collect()
     });
-    let registries = api::overview::upstreams(state()).await.0.items;
+    let registries = operations::overview::upstreams(api, visit.authorized()?)
+        .await?
+        .items;
     let registries = registries.into_iter().map(|it| it.registry);
-    let clusters = api::clusters::list(state(), visit.extension(), all())
+    let clusters = operations::clusters::list(api, visit.authorized()?, all())
         .await?
-        .0
         .items;
-    let pins = api::pins::list(state(), visit.extension(), all())
+    let pins = operations::pins::list(api, visit.authorized()?, all())
         .await?
-        .0
         .items;
-    let schedules = api::schedules::list(state(), visit.extension(), all())
+    let schedules = operations::schedules::list(api, visit.authorized()?, all())
         .await?
-        .0
         .items;
-    let hooks = api::webhooks::list(state(), visit.extension(), all())
+    let hooks = operations::webhooks::list(api, visit.authorized()?, all())
         .await?
-        .0
         .items;
     let kinds: [(&str, &str, Vec<String>); 6] = [
         ("node", "/nodes/{}", nodes),
@@ -171,9 +167,8 @@ async fn matching_images(
             ..ImageQuery::default()
         };
         found.extend(
-            api::images::list(State(api.clone()), visit.extension(), Query(query))
+            operations::images::list(api, visit.authorized()?, query)
                 .await?
-                .0
                 .items,
         );
     }
@@ -183,13 +178,15 @@ async fn matching_images(
 }
 
 /// The running tasks whose id starts with `wanted`; `None` if there is none.
-async fn matching_tasks(api: &Api, wanted: &str) -> Result<Option<TaskList>, Problem> {
+async fn matching_tasks(
+    api: &Api,
+    visit: &PageVisit,
+    wanted: &str,
+) -> Result<Option<TaskList>, Problem> {
     let Some(prefix) = DigestPrefix::parse(wanted) else {
         return Ok(None);
     };
-    let mut tasks = api::tasks::list(State(api.clone()), Query(TaskQuery::default()))
-        .await?
-        .0;
+    let mut tasks = operations::tasks::list(api, visit.authorized()?, TaskQuery::default()).await?;
     tasks
         .items
         .retain(|task| Digest::parse_key(&task.id).is_ok_and(|id| prefix.matches(&id)));

@@ -10,14 +10,26 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use darner_api::users::UserRole;
 use darner_service::values::Reading;
 use tokio::time::timeout;
 
-use super::layout::{self, see_other};
-use crate::api::access::{self, AccessRequirement, RESPONSE_TIMEOUT};
-use crate::api::problem::Problem;
-use crate::api::{Api, MAX_BODY};
-use crate::users::credentials::{ApiCaller, ApiCredential};
+use super::layout::{self, PageVisit, see_other};
+use crate::api::{MAX_BODY, access};
+use crate::operations::problem::Problem;
+use crate::operations::roles::check_role;
+use crate::operations::{Api, RESPONSE_TIMEOUT};
+use crate::users::credentials::ApiCredential;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum PageAccess {
+    Public,
+    /// For visitors with at least `role`. `at` is the page's place in the menu.
+    LoggedIn {
+        role: UserRole,
+        at: &'static str,
+    },
+}
 
 /// The fields of a submitted form.
 #[derive(Debug, Clone, Default)]
@@ -84,17 +96,20 @@ impl SubmittedForm {
 }
 
 pub(super) async fn authorize(
-    State((api, needs)): State<(Api, AccessRequirement)>,
+    State((api, access)): State<(Api, PageAccess)>,
     path: MatchedPath,
     request: Request,
     next: Next,
 ) -> Response {
     let method = request.method().clone();
     let wanted = request.uri().path_and_query().map(ToString::to_string);
-    match timeout(RESPONSE_TIMEOUT, admit(&api, needs, request)).await {
+    match timeout(RESPONSE_TIMEOUT, admit(&api, access, request)).await {
         Err(_) => layout::problem(None, &access::timeout_problem()),
         Ok(Ok(request)) => {
-            let caller = request.extensions().get::<ApiCaller>().cloned();
+            let caller = request
+                .extensions()
+                .get::<PageVisit>()
+                .map(|visit| visit.caller.clone());
             if let Some(confirmation) = super::confirm::confirmation_page(path.as_str(), &request) {
                 return confirmation;
             }
@@ -110,22 +125,22 @@ pub(super) async fn authorize(
     }
 }
 
-async fn admit(api: &Api, needs: AccessRequirement, request: Request) -> Result<Request, Problem> {
+async fn admit(api: &Api, access: PageAccess, request: Request) -> Result<Request, Problem> {
     let method = request.method().clone();
     let (mut parts, body) = request.into_parts();
-    let caller = match needs {
-        AccessRequirement::Public | AccessRequirement::Secret => None,
-        AccessRequirement::Role(role) => {
+    let visit = match access {
+        PageAccess::Public => None,
+        PageAccess::LoggedIn { role, at } => {
             let caller = access::identify(api, &parts.headers).await?;
-            access::allowed(&caller, role)?;
-            Some(caller)
+            check_role(&caller, role)?;
+            Some(PageVisit::new(caller, at, &parts.headers))
         }
     };
     let mut body = body;
     if !method.is_safe() {
         let submitted = read_form(body).await?;
         body = Body::empty();
-        let csrf_matches = match caller.as_ref().map(|caller| &caller.by) {
+        let csrf_matches = match visit.as_ref().map(|visit| &visit.caller.by) {
             Some(ApiCredential::Session { csrf }) => {
                 access::is_same_token(Some(submitted.raw("csrf").as_bytes()), csrf)
             }
@@ -138,8 +153,8 @@ async fn admit(api: &Api, needs: AccessRequirement, request: Request) -> Result<
         }
         parts.extensions.insert(submitted);
     }
-    if let Some(caller) = caller {
-        parts.extensions.insert(caller);
+    if let Some(visit) = visit {
+        parts.extensions.insert(visit);
     }
     Ok(Request::from_parts(parts, body))
 }

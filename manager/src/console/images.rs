@@ -1,14 +1,11 @@
 //! The list of images, and one image: its layers and which nodes hold them.
 
-use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::images::{
     ImageHolder, ImageName, ImageQuery, ImageSummary, RolloutQuery, ShownImage,
 };
 use darner_api::page::List;
-use darner_api::users::UserRole;
 use darner_proto::hub::Revision;
 use maud::{Markup, html};
 
@@ -18,13 +15,9 @@ use super::layout::{
 use super::picture::heat::{HeatRow, heat};
 use super::search::{Filter, ListQuery, SortKeys, link};
 use super::{jobs, rollout, text};
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::images as api_images;
-use crate::api::page::Page as PageQuery;
-use crate::api::problem::Problem;
-use crate::api::rollout as api_rollout;
-use crate::users::credentials::ApiCaller;
+use crate::operations::page::Page as PageQuery;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const FILTERS: &[Filter] = &[
     Filter::text("name", "Name contains", "library/debian:12"),
@@ -42,17 +35,13 @@ const SORTS: SortKeys<ImageSummary> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<ImageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/images", &headers);
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async {
-                let list = api_images::list(State(api.clone()), visit.extension(), query)
-                    .await?
-                    .0;
+                let list = operations::images::list(&api, visit.authorized()?, query).await?;
                 Ok(List {
                     items: list.items,
                     next: list.next,
@@ -64,10 +53,8 @@ pub(super) async fn list(
                 title: "Images".to_owned(),
                 actions: html! {
                     (secondary_action("/rollout", "Check a rollout"))
-                    @if visit.has_role(UserRole::Operator) {
-                        (secondary_action("/removals", "Removals"))
-                        (action("/new/job", "Preheat images"))
-                    }
+                    @if visit.may(operations::removals::list) { (secondary_action("/removals", "Removals")) }
+                    @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) }
                 },
                 filters: listing.filters(FILTERS),
                 main: image_table(&images, left_off, &listing),
@@ -140,31 +127,22 @@ pub(super) fn display_name(repository: &str, tags: &[String]) -> String {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(digest): Path<String>,
-    headers: HeaderMap,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/images", &headers);
     let make = move |api: Api, visit: PageVisit, listing: ListQuery<PageQuery>| {
         let digest = digest.clone();
         async move {
-            let at = Path(digest.clone());
-            let image = api_images::show(State(api.clone()), visit.extension(), at);
-            let image = image.await?.0;
+            let image = operations::images::show(&api, visit.authorized()?, digest.clone()).await?;
             let name = pulled_name(&image);
             let wanted = RolloutQuery {
                 image: name.clone(),
                 ..RolloutQuery::default()
             };
-            let state = api_rollout::answer(&api, &visit.caller, wanted, None).await?;
-            let holders = api_images::nodes(
-                State(api),
-                visit.extension(),
-                Path(digest),
-                Query(listing.query),
-            );
-            let holders = holders.await?.0;
+            let state = operations::rollout::answer(&api, &visit.caller, wanted, None).await?;
+            let holders =
+                operations::images::nodes(&api, visit.authorized()?, digest, listing.query).await?;
             Ok(ConsolePage {
                 title: title(&image),
                 actions: html! {

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::HeaderValue;
 use axum::response::Response;
 use darner_api::jobs::{ItemState, JobItem, JobPhase, JobQuery, JobSummary, ShownJob, UnpackStage};
 use darner_api::plan::{JobPlan, PullPodSettings};
-use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::form::{ConsoleForm, FormField};
@@ -20,13 +19,11 @@ use super::layout::{
 use super::picture::{self, Square};
 use super::search::{Filter, ListQuery, SortKeys};
 use super::text;
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::jobs::{self as api_jobs, IDEMPOTENCY_KEY};
-use crate::api::problem::Problem;
+use crate::api::extract::Query;
 use crate::jobs::name_list;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 use crate::random;
-use crate::users::credentials::ApiCaller;
 
 /// Maximum number of items in a job's table: unfinished ones first, then failed ones.
 const ITEMS: usize = 500;
@@ -54,14 +51,12 @@ const SORTS: SortKeys<JobSummary> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<JobQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/jobs", &headers);
     visit
         .search(&api, listing, move |api, visit, listing| async move {
-            let read = |query| async { Ok(api_jobs::list(State(api.clone()), visit.extension(), query).await?.0) };
+            let read = |query| async { operations::jobs::list(&api, visit.authorized()?, query).await };
             let jobs = listing.load(SORTS, read).await?;
             let empty = if listing.is_filtered() {
                 html! { "No job matches these filters. " a href="/jobs" { "Show all" } }
@@ -70,7 +65,7 @@ pub(super) async fn list(
             };
             Ok(ConsolePage {
                 title: "Jobs".to_owned(),
-                actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Preheat images")) } },
+                actions: html! { @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) } },
                 filters: listing.filters(FILTERS),
                 main: html! {
                     (summaries(&jobs.items, &empty, |column| listing.sort_link(SORTS, column)))
@@ -149,11 +144,7 @@ pub(super) struct NewJobQuery {
     images: String,
 }
 
-pub(super) async fn new(
-    Extension(caller): Extension<ApiCaller>,
-    query: Result<Query<NewJobQuery>, Problem>,
-) -> Response {
-    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
+pub(super) async fn new(visit: PageVisit, query: Result<Query<NewJobQuery>, Problem>) -> Response {
     match query {
         Ok(Query(query)) => visit.page(&create_page(
             &visit,
@@ -167,7 +158,7 @@ pub(super) async fn new(
 /// A link to the form for a job, filled in with `image`.
 pub(super) fn preheat_button(visit: &PageVisit, image: &str) -> Markup {
     html! {
-        @if visit.has_role(UserRole::Operator) { (action(&super::search::link("/new/job", "images", image), "Preheat")) }
+        @if visit.may(operations::jobs::create) { (action(&super::search::link("/new/job", "images", image), "Preheat")) }
     }
 }
 
@@ -199,10 +190,9 @@ pub(super) fn target_fields() -> [FormField; 8] {
 
 pub(super) async fn create(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
     match begin(api, &visit, &submitted).await {
         Ok(place) => see_other(&place),
         Err(problem) => visit.rejected(&problem, create_page(&visit, "", &submitted)),
@@ -247,14 +237,10 @@ pub(super) fn rate(submitted: &SubmittedForm) -> Result<Option<u64>, Problem> {
 
 async fn begin(api: Api, visit: &PageVisit, submitted: &SubmittedForm) -> Result<String, Problem> {
     let new = plan(submitted)?;
-    let mut headers = HeaderMap::new();
-    if let (Ok(key), false) = (
-        HeaderValue::try_from(submitted.get("key")),
-        submitted.get("key").is_empty(),
-    ) {
-        headers.insert(IDEMPOTENCY_KEY, key);
-    }
-    let job = api_jobs::begin(&api, &visit.caller, &headers, new)
+    let key = HeaderValue::try_from(submitted.get("key"))
+        .ok()
+        .filter(|key| !key.is_empty());
+    let job = operations::jobs::create(&api, visit.authorized()?, key, new)
         .await?
         .job();
     Ok(format!("/jobs/{}", job.id))
@@ -262,16 +248,12 @@ async fn begin(api: Api, visit: &PageVisit, submitted: &SubmittedForm) -> Result
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
-    headers: HeaderMap,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/jobs", &headers);
     visit
         .live(&api, id, move |api, visit, id| async move {
-            let details = api_jobs::show(State(api), visit.extension(), Path(id))
-                .await?
-                .0;
+            let details = operations::jobs::show(&api, visit.authorized()?, id).await?;
             Ok(ConsolePage {
                 title: format!("Job {}", details.job.id),
                 main: job_details(&visit, &details),
@@ -310,13 +292,21 @@ fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
 
 /// The buttons for what can be done with the job now.
 fn action_buttons(visit: &PageVisit, details: &ShownJob) -> Markup {
-    let (verb, label) = match details.phase {
-        JobPhase::Running => ("cancel", "Cancel unfinished items"),
-        JobPhase::Failed | JobPhase::Cancelled => ("retry", "Retry unfinished items"),
+    let (verb, label, is_allowed) = match details.phase {
+        JobPhase::Running => (
+            "cancel",
+            "Cancel unfinished items",
+            visit.may(operations::jobs::cancel),
+        ),
+        JobPhase::Failed | JobPhase::Cancelled => (
+            "retry",
+            "Retry unfinished items",
+            visit.may(operations::jobs::retry),
+        ),
         JobPhase::Done => return html! {},
     };
     html! {
-        @if visit.has_role(UserRole::Operator) {
+        @if is_allowed {
             form method="post" action={ "/jobs/" (details.job.id) "/" (verb) } {
                 (visit.csrf())
                 button.quiet { (label) }
@@ -475,27 +465,25 @@ fn progress(job: &JobSummary) -> Markup {
 
 pub(super) async fn cancel(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
-    let changed = api_jobs::cancel(State(api), visit.extension(), Path(id)).await;
-    after(&visit, changed)
+    let changed = async { operations::jobs::cancel(&api, visit.authorized()?, id).await };
+    after(&visit, changed.await)
 }
 
 pub(super) async fn retry(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
-    let changed = api_jobs::retry(State(api), visit.extension(), Path(id)).await;
-    after(&visit, changed)
+    let changed = async { operations::jobs::retry(&api, visit.authorized()?, id).await };
+    after(&visit, changed.await)
 }
 
-fn after(visit: &PageVisit, changed: Result<axum::Json<ShownJob>, Problem>) -> Response {
+fn after(visit: &PageVisit, changed: Result<ShownJob, Problem>) -> Response {
     match changed {
-        Ok(details) => see_other(&format!("/jobs/{}", details.0.job.id)),
+        Ok(details) => see_other(&format!("/jobs/{}", details.job.id)),
         Err(problem) => visit.problem(&problem),
     }
 }

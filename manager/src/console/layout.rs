@@ -1,7 +1,8 @@
 //! The frame of all pages, and the two ways in which a page is served: as a document or as an event
 //! stream.
 
-use axum::extract::Extension;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use darner_api::users::UserRole;
@@ -10,9 +11,10 @@ use maud::{DOCTYPE, Markup, html};
 use super::icons::Icon;
 use super::menu;
 use super::search::ListQuery;
-use crate::api::Api;
-use crate::api::live::LiveState;
-use crate::api::problem::Problem;
+use crate::operations::Api;
+use crate::operations::live::LiveState;
+use crate::operations::problem::Problem;
+use crate::operations::roles::{Authorized, Operation, role_of};
 use crate::users::credentials::{ApiCaller, ApiCredential};
 
 /// Number of items on one page of a list.
@@ -40,6 +42,15 @@ pub(super) struct PageVisit {
     is_stream: bool,
 }
 
+impl<S: Sync> FromRequestParts<S> for PageVisit {
+    type Rejection = Problem;
+
+    /// The gate has made it, unless the page is public.
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        parts.extensions.remove().ok_or_else(Problem::unauthorized)
+    }
+}
+
 impl PageVisit {
     pub(super) fn new(caller: ApiCaller, at: &'static str, headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT);
@@ -52,9 +63,14 @@ impl PageVisit {
         }
     }
 
-    /// The caller in the form that the API's handlers take.
-    pub(super) fn extension(&self) -> Extension<ApiCaller> {
-        Extension(self.caller.clone())
+    /// The caller as the argument of an operation.
+    pub(super) fn authorized<const ROLE: usize>(&self) -> Result<Authorized<ROLE>, Problem> {
+        Authorized::new(&self.caller)
+    }
+
+    /// Whether the caller has the role for an operation.
+    pub(super) fn may<A>(&self, operation: impl Operation<A>) -> bool {
+        self.has_role(role_of(operation))
     }
 
     pub(super) fn has_role(&self, role: UserRole) -> bool {

@@ -1,13 +1,12 @@
 //! The navigation: the menu has an entry for each kind of work, and pages about the same work are its tabs.
 
-use darner_api::users::UserRole;
 use maud::{Markup, Render, html};
 
 use super::icons::Icon;
 use super::layout::PageVisit;
 
-/// Path, name and icon of a page, and the role that it needs.
-type MenuEntry = (&'static str, &'static str, Icon, UserRole);
+/// Path, name and icon of a page.
+type MenuEntry = (&'static str, &'static str, Icon);
 /// Paths and names of pages. The first one is in the menu.
 type MenuTabs = &'static [(&'static str, &'static str)];
 
@@ -16,30 +15,30 @@ const MENU: &[(&str, &[MenuEntry])] = &[
     (
         "",
         &[
-            ("/", "Overview", Icon::Swarm, UserRole::Viewer),
-            ("/nodes", "Nodes", Icon::Node, UserRole::Viewer),
-            ("/images", "Images", Icon::Image, UserRole::Viewer),
-            ("/pulls", "Pulls", Icon::Pull, UserRole::Viewer),
-            ("/savings", "Savings", Icon::Savings, UserRole::Viewer),
-            ("/jobs", "Preheating", Icon::Preheat, UserRole::Viewer),
+            ("/", "Overview", Icon::Swarm),
+            ("/nodes", "Nodes", Icon::Node),
+            ("/images", "Images", Icon::Image),
+            ("/pulls", "Pulls", Icon::Pull),
+            ("/savings", "Savings", Icon::Savings),
+            ("/jobs", "Preheating", Icon::Preheat),
         ],
     ),
     (
         "Configuration",
         &[
-            ("/upstreams", "Registries", Icon::Registry, UserRole::Viewer),
-            ("/clusters", "Clusters", Icon::Cluster, UserRole::Viewer),
-            ("/settings", "About", Icon::Info, UserRole::Viewer),
+            ("/upstreams", "Registries", Icon::Registry),
+            ("/clusters", "Clusters", Icon::Cluster),
+            ("/settings", "About", Icon::Info),
         ],
     ),
     (
         "Access",
         &[
-            ("/account", "Your account", Icon::Account, UserRole::Viewer),
-            ("/tokens", "Tokens", Icon::Token, UserRole::Viewer),
-            ("/join-tokens", "Join tokens", Icon::Join, UserRole::Admin),
-            ("/users", "Users", Icon::Users, UserRole::Admin),
-            ("/audit", "Audit log", Icon::Log, UserRole::Admin),
+            ("/account", "Your account", Icon::Account),
+            ("/tokens", "Tokens", Icon::Token),
+            ("/join-tokens", "Join tokens", Icon::Join),
+            ("/users", "Users", Icon::Users),
+            ("/audit", "Audit log", Icon::Log),
         ],
     ),
 ];
@@ -70,8 +69,8 @@ pub(super) fn sidebar(visit: &PageVisit) -> Markup {
             @for (group, pages) in MENU {
                 @if !group.is_empty() { p.group { (group) } }
                 ul {
-                    @for (path, name, icon, role) in *pages {
-                        @if visit.has_role(*role) { li { (page_link(path, html! { (icon) (name) }, current)) } }
+                    @for (path, name, icon) in *pages {
+                        @if super::may_open(visit, path) { li { (page_link(path, html! { (icon) (name) }, current)) } }
                     }
                 }
             }

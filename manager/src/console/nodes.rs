@@ -2,11 +2,9 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery};
 use darner_api::pulls::views::count_text;
-use darner_api::users::UserRole;
 use darner_proto::id::Role as MemberRole;
 use maud::{Markup, html};
 
@@ -19,15 +17,13 @@ use super::layout::{
 use super::picture::chart::{ChartQuery, ChartSteps};
 use super::search::{Filter, ListQuery, SortKeys};
 use super::{overview, text};
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::join::{self, RevokedNode};
-use crate::api::members;
-use crate::api::overview::{self as api_overview, NodeCounters, NodeDetails, PastSpan};
-use crate::api::problem::Problem;
+use crate::api::extract::Query;
 use crate::clusters::assignment::DEFAULT;
 use crate::membership::MemberKey;
-use crate::users::credentials::ApiCaller;
+use crate::operations::join::RevokedNode;
+use crate::operations::overview::{NodeCounters, NodeDetails, PastSpan};
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const FILTERS: &[Filter] = &[
     Filter::text("id", "Id starts with", ""),
@@ -39,14 +35,12 @@ const FILTERS: &[Filter] = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<NodeQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/nodes", &headers);
     visit
         .search(&api, listing, move |api, visit, listing| async move {
-            let nodes = listing.page(SORTS, all_rows(&api, &listing).await?)?;
+            let nodes = listing.page(SORTS, all_rows(&api, &visit, &listing).await?)?;
             let empty = if listing.is_filtered() {
                 html! { "No node matches these filters. " a href="/nodes" { "Show all" } }
             } else {
@@ -54,7 +48,7 @@ pub(super) async fn list(
             };
             Ok(ConsolePage {
                 title: "Nodes".to_owned(),
-                actions: html! { @if visit.has_role(UserRole::Admin) { (action("/new/join-token", "Add nodes")) } },
+                actions: html! { @if visit.may(operations::join::create) { (action("/new/join-token", "Add nodes")) } },
                 filters: listing.filters(FILTERS),
                 main: html! {
                     (listing.table("Nodes and schedulers", COLUMNS, SORTS, nodes.items.iter().map(row), &empty))
@@ -101,9 +95,13 @@ const SORTS: SortKeys<NodeDetails> = &[
 ];
 
 /// The nodes and schedulers that match the search, absent nodes first.
-async fn all_rows(api: &Api, listing: &ListQuery<NodeQuery>) -> Result<Vec<NodeDetails>, Problem> {
-    let read = |query| async { Ok(members::nodes(State(api.clone()), query).await?.0) };
-    let mut all = schedulers(api, &listing.query).await?;
+async fn all_rows(
+    api: &Api,
+    visit: &PageVisit,
+    listing: &ListQuery<NodeQuery>,
+) -> Result<Vec<NodeDetails>, Problem> {
+    let read = |query| async { operations::members::nodes(api, visit.authorized()?, query).await };
+    let mut all = schedulers(api, visit, &listing.query).await?;
     all.extend(listing.load_all(read).await?);
     all.sort_by_key(|member| member.state);
     Ok(api.counters.with_state(|board| {
@@ -128,7 +126,11 @@ fn key(node: &MemberInfo) -> Option<MemberKey> {
 }
 
 /// The schedulers that match the search; none if the search is for mirrors or seeds.
-async fn schedulers(api: &Api, query: &NodeQuery) -> Result<Vec<MemberInfo>, Problem> {
+async fn schedulers(
+    api: &Api,
+    visit: &PageVisit,
+    query: &NodeQuery,
+) -> Result<Vec<MemberInfo>, Problem> {
     if query.role.is_some() || query.state.is_some_and(|state| state != NodePresence::Up) {
         return Ok(Vec::new());
     }
@@ -137,8 +139,8 @@ async fn schedulers(api: &Api, query: &NodeQuery) -> Result<Vec<MemberInfo>, Pro
         after: None,
         ..query.clone().into()
     };
-    let found = members::schedulers(State(api.clone()), Query(query)).await?;
-    Ok(found.0.items)
+    let found = operations::members::schedulers(api, visit.authorized()?, query).await?;
+    Ok(found.items)
 }
 
 fn row(
@@ -199,29 +201,27 @@ fn labels(node: &MemberInfo) -> String {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
-    headers: HeaderMap,
     query: Result<Query<ChartQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/nodes", &headers);
     let span = match query {
         Ok(Query(query)) => query.span,
         Err(problem) => return visit.problem(&problem),
     };
     visit
         .live(&api, (id, span), move |api, visit, (id, span)| async move {
-            let node = api_overview::node(State(api.clone()), Path(id.clone())).await?.0;
+            let node = operations::overview::node(&api, visit.authorized()?, id.clone()).await?;
             let main = node_details(&api, &node, span);
             Ok(ConsolePage {
                 actions: html! {
                     (layout::secondary_action(&format!("/images?node={id}"), "Images"))
                     (layout::secondary_action(&format!("/pulls?node={id}"), "Pulls"))
                     (layout::secondary_action(&format!("/nodes/{id}/disk"), "Disk"))
-                    @if visit.has_role(UserRole::Operator) && node.member.state != NodePresence::Up {
+                    @if visit.may(operations::members::remove_node) && node.member.state != NodePresence::Up {
                         form method="post" action={ "/nodes/" (id) "/remove" } { (visit.csrf()) button.quiet { "Remove from the cluster" } }
                     }
-                    @if visit.has_role(UserRole::Admin) { (confirm::confirm_button(&visit, "/revocations", "Revoke certificates", &id)) }
+                    @if visit.may(operations::join::revoke_node) { (confirm::confirm_button(&visit, "/revocations", "Revoke certificates", &id)) }
                 },
                 title: id,
                 main,
@@ -287,12 +287,11 @@ fn counters(
 
 pub(super) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    id: Path<String>,
+    visit: PageVisit,
+    Path(id): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/nodes", &HeaderMap::new());
-    let removed = members::remove_node(State(api), visit.extension(), id).await;
-    visit.redirect(removed, "/nodes")
+    let removed = async { operations::members::remove_node(&api, visit.authorized()?, id).await };
+    visit.redirect(removed.await, "/nodes")
 }
 
 /// The form to revoke certificates by a node's id: a node that has left has no page.
@@ -300,7 +299,7 @@ fn revoke_form(visit: &PageVisit) -> Markup {
     let form = ConsoleForm::new("/revocations", "Revoke certificates")
         .with([FormField::text("id", "Node id").required()]);
     html! {
-        @if visit.has_role(UserRole::Admin) {
+        @if visit.may(operations::join::revoke_node) {
             details {
                 summary { "Revoke the certificates of a node that is not listed" }
                 (form.show(visit, &SubmittedForm::default()))
@@ -311,16 +310,17 @@ fn revoke_form(visit: &PageVisit) -> Markup {
 
 pub(super) async fn revoke(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/nodes", &HeaderMap::new());
     let id = ["id", "what"].map(|name| submitted.get(name));
     let id = id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
-    match join::revoke_node(State(api), visit.extension(), Path(id.to_owned())).await {
+    let revoked =
+        async { operations::join::revoke_node(&api, visit.authorized()?, id.to_owned()).await };
+    match revoked.await {
         Ok(revoked) => visit.form_result(&ConsolePage {
             title: "Certificates revoked".to_owned(),
-            main: revocation(&revoked.0),
+            main: revocation(&revoked),
             ..ConsolePage::default()
         }),
         Err(problem) => visit.problem(&problem),

@@ -8,11 +8,12 @@ use maud::html;
 use serde::Deserialize;
 
 use super::layout::{self, ConsolePage, see_other};
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::problem::Problem;
-use crate::api::session::session_cookie;
-use crate::oidc::{LOGIN_TIMEOUT, LoginCallback, OidcError, OidcLogin};
+use crate::api::access::{cookie, with_cookie, with_session};
+use crate::api::extract::Query;
+use crate::oidc::{LoginCallback, OidcError, OidcLogin};
+use crate::operations::Api;
+use crate::operations::problem::Problem;
+use crate::users::LOGIN_TIMEOUT;
 
 /// The cookie of a login in progress. Unlike the session's cookie, it is also sent when another
 /// site, the provider, leads here.
@@ -70,7 +71,7 @@ pub(super) async fn end(
                 "the provider did not log you in: try again",
             ));
         }
-        let browser = cookie(&headers).unwrap_or_default();
+        let browser = cookie(&headers, COOKIE).unwrap_or_default();
         let callback = LoginCallback {
             code: &returned.code,
             state: &returned.state,
@@ -79,7 +80,7 @@ pub(super) async fn end(
         Ok(oidc_login(&api)?.end(&callback).await?)
     };
     match ended.await {
-        Ok((session, to)) => with_cookie(continue_page(&to), &session_cookie(&session)),
+        Ok((session, to)) => with_session(continue_page(&to), Some(&session)),
         Err(problem) => layout::problem(None, &problem),
     }
 }
@@ -102,25 +103,6 @@ fn continue_page(to: &str) -> Response {
 fn oidc_login(api: &Api) -> Result<&OidcLogin, Problem> {
     let none = || Problem::not_found("OpenID Connect: [oidc] is not set");
     api.oidc.as_ref().ok_or_else(none)
-}
-
-fn cookie(headers: &HeaderMap) -> Option<&str> {
-    let cookies = headers.get_all(header::COOKIE).iter();
-    let pairs = cookies
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(';'));
-    let mut pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
-    pairs
-        .find(|(name, _)| *name == COOKIE)
-        .map(|(_, value)| value)
-}
-
-fn with_cookie(mut response: Response, cookie: &str) -> Response {
-    if let Ok(mut cookie) = HeaderValue::try_from(cookie) {
-        cookie.set_sensitive(true);
-        response.headers_mut().append(header::SET_COOKIE, cookie);
-    }
-    response
 }
 
 impl From<OidcError> for Problem {

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::jobs::{JobPhase, JobQuery, JobSummary};
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, ServedBytes, Severity};
@@ -14,7 +12,6 @@ use darner_api::pulls::query::PeriodQuery;
 use darner_api::pulls::totals::{BypassList, TrafficSums};
 use darner_api::pulls::views::count_text;
 use darner_api::tasks::{TaskList, TaskQuery};
-use darner_api::users::UserRole;
 use maud::{Markup, html};
 use tokio::sync::Mutex;
 
@@ -23,16 +20,13 @@ use super::picture::chart::{ChartQuery, ChartSteps, chart, spans};
 use super::picture::{self, BarPart, Traffic};
 use super::swarm::SwarmActivity;
 use super::{pulls, tasks, text};
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::jobs as api_jobs;
-use crate::api::overview::{self, PastSpan};
-use crate::api::problem::Problem;
-use crate::api::pulls as api_pulls;
-use crate::api::tasks as api_tasks;
+use crate::api::extract::Query;
+use crate::figures::ClusterTraffic;
 use crate::figures::history::{ChartSpan, Point};
+use crate::operations::overview::PastSpan;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 use crate::pulls::progress::SizedPull;
-use crate::users::credentials::ApiCaller;
 
 /// Further problems are folded.
 const PROBLEMS: usize = 3;
@@ -57,19 +51,17 @@ struct PullDigest {
 
 impl PullDigest {
     async fn read(api: &Api, visit: &PageVisit, before: Option<&Self>) -> Result<Self, Problem> {
-        let week = || {
-            Query(PeriodQuery {
-                limit: Some(PULLS),
-                ..PeriodQuery::default()
-            })
+        let week = || PeriodQuery {
+            limit: Some(PULLS),
+            ..PeriodQuery::default()
         };
         Ok(Self {
-            saving: api_pulls::savings(State(api.clone()), visit.extension(), week())
+            saving: operations::pulls::savings(api, visit.authorized()?, week())
                 .await?
                 .total
                 .without_preheats(),
             recent: pulls::latest(api, visit, None, PULLS).await?,
-            bypasses: api_pulls::bypasses(State(api.clone()), week()).await?.0,
+            bypasses: operations::pulls::bypasses(api, visit.authorized()?, week()).await?,
             // After the totals, so that a pull that ends meanwhile does not count twice.
             swarm: SwarmActivity::read(api, visit, before.map(|it| &it.swarm)).await?,
             read_at: Instant::now(),
@@ -79,11 +71,9 @@ impl PullDigest {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     query: Result<Query<ChartQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/", &headers);
     let span = match query {
         Ok(Query(query)) => query.span,
         Err(problem) => return visit.problem(&problem),
@@ -98,22 +88,22 @@ pub(super) async fn show(
             };
             let pulled = &*last.insert(pulled);
             let saving = pulled.saving.plus(pulled.swarm.uncounted);
-            let now = overview::overview(State(api.clone()), visit.extension()).await.0;
+            let now = operations::overview::overview(&api, visit.authorized()?).await?;
             let wanted = TaskQuery {
                 limit: Some(1),
                 ..TaskQuery::default()
             };
-            let tasks = api_tasks::list(State(api.clone()), Query(wanted)).await?.0;
+            let tasks = operations::tasks::list(&api, visit.authorized()?, wanted).await?;
             let wanted = JobQuery {
                 limit: Some(JOBS),
                 phase: Some(JobPhase::Running),
                 ..JobQuery::default()
             };
-            let jobs = api_jobs::list(State(api.clone()), visit.extension(), Query(wanted)).await?.0;
+            let jobs = operations::jobs::list(&api, visit.authorized()?, wanted).await?;
             let history = ChartSteps::read(span, |span| cluster_history(&api, span));
             Ok(ConsolePage {
                 title: "Overview".to_owned(),
-                actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Preheat images")) } },
+                actions: html! { @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) } },
                 main: html! {
                     (health(&now))
                     div.overview { (headline(&now, saving)) }
@@ -268,18 +258,11 @@ fn problem_item(
 
 fn cluster_history(api: &Api, span: ChartSpan) -> Vec<Point<3>> {
     let history = api.counters.with_state(|board| board.history(span));
-    let points = history
-        .into_iter()
-        .map(|(at, [served @ .., read, _, uploaded])| {
-            (
-                at,
-                [
-                    served.into_iter().fold(0, u64::saturating_add),
-                    uploaded,
-                    read,
-                ],
-            )
-        });
+    let points = history.into_iter().map(|(at, totals)| {
+        let totals = ClusterTraffic::from(totals);
+        let served = ServedBytes::from(totals.served).total();
+        (at, [served, totals.uploaded_bytes, totals.upstream_bytes])
+    });
     points.collect()
 }
 

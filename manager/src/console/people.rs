@@ -2,7 +2,6 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::page::List;
 use darner_api::users::{Account, ChangedUser, NewUser, UserQuery, UserRole};
@@ -14,12 +13,9 @@ use super::gate::SubmittedForm;
 use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other};
 use super::search::{Filter, ListQuery, SortKeys};
 use super::text;
-use crate::api::Api;
-use crate::api::body::Json;
-use crate::api::named::{ResourceChange, name_in_path};
-use crate::api::people as api_people;
-use crate::api::problem::Problem;
-use crate::users::credentials::ApiCaller;
+use crate::operations::named::ResourceChange;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const FILTERS: &[Filter] = &[Filter::one_of(
     "role",
@@ -35,13 +31,13 @@ const SORTS: SortKeys<Account> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<UserQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let read = |query| async { Ok(api_people::list(State(api.clone()), query).await?.0) };
+        let read =
+            |query| async { operations::people::list(&api, visit.authorized()?, query).await };
         let users = listing.load(SORTS, read).await?;
         Ok(ConsolePage {
             title: "Users".to_owned(),
@@ -99,24 +95,22 @@ fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     }
 }
 
-pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
+pub(super) async fn new(visit: PageVisit) -> Response {
     visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let created = async {
         let new = NewUser {
             name: submitted.parse("name")?,
             role: submitted.parse("role")?,
             password: submitted.raw("password"),
         };
-        api_people::create(State(api), visit.extension(), Json(new)).await
+        operations::people::create(&api, visit.authorized()?, new).await
     };
     match created.await {
         Ok(_) => see_other("/users"),
@@ -130,7 +124,7 @@ async fn page_of(
     name: &str,
     submitted: &SubmittedForm,
 ) -> Result<ConsolePage, Problem> {
-    let user = api_people::get_or_404(api, &name_in_path(name)?).await?;
+    let user = operations::people::show(api, visit.authorized()?, name.to_owned()).await?;
     let form = ConsoleForm::new(format!("/users/{name}"), "Save")
         .hidden("version", user.version)
         .with([role(user.role), password("New password")]);
@@ -147,10 +141,9 @@ async fn page_of(
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     match page_of(&api, &visit, &name, &SubmittedForm::default()).await {
         Ok(page) => visit.page(&page),
         Err(problem) => visit.problem(&problem),
@@ -159,11 +152,10 @@ pub(super) async fn show(
 
 pub(super) async fn change(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let changed = async {
         let change =
             ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
@@ -171,7 +163,7 @@ pub(super) async fn change(
             role: Some(submitted.parse("role")?),
             password: Some(submitted.raw("password")).filter(|password| !password.is_empty()),
         };
-        api_people::change(State(api.clone()), change, Json(wanted)).await
+        operations::people::change(&api, visit.authorized()?, change, wanted).await
     };
     let Err(problem) = changed.await else {
         return see_other("/users");
@@ -184,13 +176,12 @@ pub(super) async fn change(
 
 pub(super) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let removed = async {
         let change = ResourceChange::in_path(&visit.caller, &name, None)?;
-        api_people::remove(State(api), change).await
+        operations::people::remove(&api, visit.authorized()?, change).await
     };
     visit.redirect(removed.await, "/users")
 }

@@ -2,10 +2,8 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::pins::{ImagePin, NewPin};
-use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::form::{ConsoleForm, FormField};
@@ -14,13 +12,10 @@ use super::jobs::{plan, target_fields};
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, unconfirmed};
 use super::search::{ListQuery, SortKeys};
 use super::triggers::remove_button;
-use crate::api::Api;
-use crate::api::body::Json;
-use crate::api::named::ResourceChange;
-use crate::api::page::Page as PageQuery;
-use crate::api::pins as api_pins;
-use crate::api::problem::Problem;
-use crate::users::credentials::ApiCaller;
+use crate::operations::named::ResourceChange;
+use crate::operations::page::Page as PageQuery;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const PIN_SORTS: SortKeys<ImagePin> = &[
     ("Name", |it| it.name.as_str().into()),
@@ -31,15 +26,14 @@ const PIN_SORTS: SortKeys<ImagePin> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
     let listed = async {
         let pins = api.shown_to(&visit.caller, api.pins.list("").await?);
         Ok(ConsolePage {
             title: "Pins".to_owned(),
-            actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/pin", "Create a pin")) } },
+            actions: html! { @if visit.may(operations::pins::create) { (action("/new/pin", "Create a pin")) } },
             main: table(&visit, pins, &listing?),
             ..ConsolePage::default()
         })
@@ -58,7 +52,7 @@ fn table(visit: &PageVisit, mut pins: Vec<ImagePin>, listing: &ListQuery<PageQue
             html! { (pin.job.to) @if pin.job.unpack { ", unpacked on " (pin.unpacked) } },
             html! { @for name in pin.job.names() { (name) br; } },
             html! { (pin.by) },
-            remove_button(visit, UserRole::Operator, "/pins", &pin.name),
+            remove_button(visit, operations::pins::remove, "/pins", &pin.name),
         ]
     });
     let empty = html! { "A pin keeps images on nodes, also on those that join later. " a href="/new/pin" { "Create one" } "." };
@@ -89,24 +83,22 @@ fn new_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     }
 }
 
-pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
+pub(super) async fn new(visit: PageVisit) -> Response {
     visit.page(&new_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
     let created = async {
         let new = NewPin {
             name: submitted.parse("name")?,
             job: plan(&submitted)?,
             check_every_seconds: None,
         };
-        api_pins::create(State(api), visit.extension(), Json(new)).await
+        operations::pins::create(&api, visit.authorized()?, new).await
     };
     match created.await {
         Ok(_) => see_other("/pins"),
@@ -116,13 +108,13 @@ pub(super) async fn create(
 
 pub(super) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
     let removed = async {
-        api_pins::remove(
-            State(api),
+        operations::pins::remove(
+            &api,
+            visit.authorized()?,
             ResourceChange::in_path(&visit.caller, &name, None)?,
         )
         .await

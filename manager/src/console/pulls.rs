@@ -1,8 +1,6 @@
 //! Pulls: the list, one pull with the timeline of its layers, and those that bypassed the mirror.
 
-use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
@@ -10,7 +8,6 @@ use darner_api::pulls::totals::BypassList;
 use darner_api::pulls::views::{
     PullView, bar_of, count_text, duration_text, layer_name, reason_text, source_label,
 };
-use darner_api::users::UserRole;
 use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
 use darner_service::clock::now_ms;
 use maud::{Markup, html};
@@ -22,11 +19,11 @@ use super::layout::{
 use super::picture::{self, BarPart, Traffic};
 use super::search::{Filter, ListQuery, link};
 use super::{savings, text};
-use crate::api::body::Query;
-use crate::api::problem::Problem;
-use crate::api::{Api, pulls};
+use crate::images::Visibility;
+use crate::operations::images::visibility_of;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 use crate::pulls::progress::SizedPull;
-use crate::users::credentials::ApiCaller;
 
 const TIMELINE_WIDTH: u64 = 200;
 /// Pulls on one page of the list.
@@ -53,11 +50,9 @@ const FILTERS: &[Filter] = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<PullQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/pulls", &headers);
     match listing {
         // A search may read all records, which is too much to repeat twice a second.
         Ok(listing) if listing.is_filtered() => {
@@ -75,14 +70,14 @@ async fn list_page(
     let mut query = listing.query.clone();
     let omits_checks = !*query.checks.get_or_insert(false) && query.outcome.is_none();
     let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
-    let found = pulls::sized(&api, &visit.caller, &filter, PAGE_ROWS + 1).await?;
+    let found = operations::pulls::sized(&api, &visit.caller, &filter, PAGE_ROWS + 1).await?;
     let found = List::of(found, PAGE_ROWS, |pull| filter.cursor(&pull.view.record));
     let empty = if listing.is_filtered() {
         html! { "No pull matches." }
     } else {
         html! { "No node has reported a pull. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
     };
-    let caption = if visit.has_role(UserRole::Operator) {
+    let caption = if visibility_of(&visit.caller) == Visibility::All {
         "Pulls on all nodes"
     } else {
         "Pulls of public content"
@@ -114,7 +109,7 @@ pub(super) async fn latest(
         ..PullQuery::default()
     };
     let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
-    pulls::sized(api, &visit.caller, &filter, limit).await
+    operations::pulls::sized(api, &visit.caller, &filter, limit).await
 }
 
 pub(super) fn pull_table(
@@ -183,18 +178,14 @@ fn sort_link(listing: &ListQuery<PullQuery>, column: ConsoleColumn) -> Option<So
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/pulls", &headers);
     visit.live(&api, id, pull_page).await
 }
 
 async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage, Problem> {
-    let pull = pulls::show(State(api.clone()), visit.extension(), Path(id))
-        .await?
-        .0;
+    let pull = operations::pulls::show(&api, visit.authorized()?, id).await?;
     let sized = api
         .images
         .with_state(|catalog| SizedPull::new(pull, catalog));
@@ -333,10 +324,9 @@ pub(super) fn short_name(name: &str) -> &str {
 
 pub(super) async fn bypasses(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PeriodQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/bypasses", &HeaderMap::new());
     visit.result(async { bypasses_page(api, &visit, listing?.query).await }.await)
 }
 
@@ -345,7 +335,7 @@ async fn bypasses_page(
     visit: &PageVisit,
     query: PeriodQuery,
 ) -> Result<ConsolePage, Problem> {
-    let found = pulls::bypasses(State(api), Query(query.clone())).await?.0;
+    let found = operations::pulls::bypasses(&api, visit.authorized()?, query.clone()).await?;
     let tone = if found.pulls == 0 {
         BadgeTone::Good
     } else {
@@ -353,7 +343,7 @@ async fn bypasses_page(
     };
     Ok(ConsolePage {
         title: "Bypassed pulls".to_owned(),
-        actions: html! { @if visit.has_role(UserRole::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
+        actions: html! { @if visit.may(operations::clusters::replace) { (secondary_action("/clusters/default", "Configure registries")) } },
         filters: savings::periods("/bypasses", &query),
         main: html! {
             (layout::answer(tone, &found.summary))
@@ -373,7 +363,7 @@ fn bypass_table(visit: &PageVisit, found: &BypassList) -> Markup {
     ];
     let rows = found.items.iter().map(|item| {
         let name = match &item.registry {
-            Some(name) if visit.has_role(UserRole::Operator) => {
+            Some(name) if visibility_of(&visit.caller) == Visibility::All => {
                 html! { a href={ (link("/pulls", "name", name)) "&outcome=bypassed" } { (name) } }
             }
             name => html! { (name.as_deref().unwrap_or("Others")) },

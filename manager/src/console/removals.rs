@@ -1,12 +1,9 @@
 //! Removals: start one from an image's page, list and follow them.
 
-use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::images::ShownRemoval;
 use darner_api::page::List;
-use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::confirm;
@@ -15,11 +12,9 @@ use super::layout::{
 };
 use super::search::{ListQuery, SortKeys};
 use super::text;
-use crate::api::Api;
-use crate::api::page::Page as PageQuery;
-use crate::api::problem::Problem;
-use crate::api::removals as api_removals;
-use crate::users::credentials::ApiCaller;
+use crate::operations::page::Page as PageQuery;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const SORTS: SortKeys<ShownRemoval> = &[
     ("Removal", |it| it.number.into()),
@@ -33,17 +28,17 @@ const SORTS: SortKeys<ShownRemoval> = &[
 pub(super) fn remove_button(visit: &PageVisit, digest: &str, name: &str) -> Markup {
     let path = format!("/images/{digest}/remove");
     html! {
-        @if visit.has_role(UserRole::Operator) { (confirm::confirm_button(visit, &path, "Remove everywhere", name)) }
+        @if visit.may(operations::removals::remove) { (confirm::confirm_button(visit, &path, "Remove everywhere", name)) }
     }
 }
 
 pub(super) async fn remove(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(digest): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/images", &HeaderMap::new());
-    match api_removals::begin(&api, &visit.caller, &digest).await {
+    let begun = async { operations::removals::remove(&api, visit.authorized()?, digest).await };
+    match begun.await {
         Ok(removal) => see_other(&format!("/removals/{}", removal.number)),
         Err(problem) => visit.problem(&problem),
     }
@@ -51,14 +46,14 @@ pub(super) async fn remove(
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/images", &headers);
     visit
-        .search(&api, listing, move |api, _, listing| async move {
-            let read = |query| async { Ok(api_removals::list(State(api.clone()), query).await?.0) };
+        .search(&api, listing, move |api, visit, listing| async move {
+            let read = |query| async {
+                operations::removals::list(&api, visit.authorized()?, query).await
+            };
             let removals = listing.load(SORTS, read).await?;
             Ok(ConsolePage {
                 title: "Removals".to_owned(),
@@ -95,14 +90,12 @@ fn removal_table(removals: &List<ShownRemoval>, listing: &ListQuery<PageQuery>) 
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(number): Path<String>,
-    headers: HeaderMap,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/images", &headers);
     visit
-        .live(&api, number, move |api, _, number| async move {
-            let removal = api_removals::show(State(api), Path(number)).await?.0;
+        .live(&api, number, move |api, visit, number| async move {
+            let removal = operations::removals::show(&api, visit.authorized()?, number).await?;
             Ok(ConsolePage {
                 title: format!("Removal {}", removal.number),
                 main: removal_details(&removal),

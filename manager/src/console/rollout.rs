@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery, RolloutState};
 use maud::{Markup, html};
@@ -16,11 +14,9 @@ use super::layout::{
     BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, banner, next_page_link,
 };
 use super::search::{Filter, ListQuery, SortKeys};
-use crate::api::Api;
-use crate::api::problem::Problem;
-use crate::api::rollout;
 use crate::jobs::tag_checks::TagMeaning;
-use crate::users::credentials::ApiCaller;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const FILTERS: &[Filter] = &[
     Filter::text("image", "Image or model", "redis:7"),
@@ -42,11 +38,9 @@ pub(super) struct RolloutSearch {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<RolloutSearch>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/images", &headers);
     // The page is updated twice a second, and the registry is asked once.
     let meaning = Arc::new(OnceCell::new());
     let render = move |api, visit, listing| page(api, visit, listing, meaning.clone());
@@ -74,7 +68,7 @@ async fn page(
         return Ok(page);
     };
     let meaning = meaning
-        .get_or_try_init(|| rollout::check_tag(&api, &visit.caller, &image))
+        .get_or_try_init(|| operations::rollout::check_tag(&api, &visit.caller, &image))
         .await?
         .clone();
     let query = RolloutQuery {
@@ -82,7 +76,7 @@ async fn page(
         cluster,
         label,
     };
-    let rollout = rollout::answer(&api, &visit.caller, query, meaning).await?;
+    let rollout = operations::rollout::answer(&api, &visit.caller, query, meaning).await?;
     let line = answer(&rollout, &html! {});
     let nodes = listing.page(SORTS, rollout.items)?;
     let columns = ["Node", "State"].map(ConsoleColumn::Text);

@@ -1,8 +1,6 @@
 //! The traffic that was saved in a period, and the images that saved most.
 
-use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
 use darner_api::pulls::totals::{RepositorySavings, Savings, SavingsStep, TrafficSums};
@@ -17,10 +15,8 @@ use super::picture::chart::hover_values;
 use super::pulls::key;
 use super::search::{ListQuery, SortKeys, link};
 use super::text;
-use crate::api::body::Query;
-use crate::api::problem::Problem;
-use crate::api::{Api, pulls};
-use crate::users::credentials::ApiCaller;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const CHART_HEIGHT: u64 = 1000;
 /// Up to this many columns each have a label.
@@ -46,10 +42,9 @@ const SORTS: SortKeys<RepositorySavings> = &[
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PeriodQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/savings", &HeaderMap::new());
     visit.result(async { page(api, &visit, listing?).await }.await)
 }
 
@@ -58,9 +53,8 @@ async fn page(
     visit: &PageVisit,
     listing: ListQuery<PeriodQuery>,
 ) -> Result<ConsolePage, Problem> {
-    let mut savings = pulls::savings(State(api), visit.extension(), Query(listing.query.clone()))
-        .await?
-        .0;
+    let mut savings =
+        operations::pulls::savings(&api, visit.authorized()?, listing.query.clone()).await?;
     for step in &mut savings.steps {
         step.sums = step.sums.without_preheats();
     }

@@ -13,8 +13,8 @@ use sorting::ORDER;
 pub(super) use sorting::SortKeys;
 
 use super::layout::ROWS;
-use crate::api::body::Query;
-use crate::api::problem::Problem;
+use crate::api::extract::Query;
+use crate::operations::problem::Problem;
 
 /// A search in a list; empty fields are left out.
 #[derive(Debug, Clone)]

@@ -16,8 +16,8 @@ use darner_proto::pulls::{HOUR_MS, PullOutcome, display_name};
 use maud::Markup;
 
 use super::layout::PageVisit;
-use crate::api::problem::Problem;
-use crate::api::{Api, pulls};
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 use crate::pulls::progress::uncounted_traffic;
 use model::{NodePlaces, SwarmRollout, UpstreamReading};
 
@@ -46,9 +46,9 @@ impl SwarmActivity {
             omits_checks: true,
             ..PullFilter::default()
         };
-        let recent = pulls::sized(api, &visit.caller, &filter, RECENT_PULLS).await?;
+        let recent = operations::pulls::sized(api, &visit.caller, &filter, RECENT_PULLS).await?;
         filter.outcome = Some(PullOutcome::Running);
-        let running = pulls::sized(api, &visit.caller, &filter, MAX_PULLS).await?;
+        let running = operations::pulls::sized(api, &visit.caller, &filter, MAX_PULLS).await?;
         let Some((key, latest_ms)) = model::choose(running.iter().chain(&recent)) else {
             return Ok(Self::default());
         };
@@ -59,7 +59,7 @@ impl SwarmActivity {
             since_ms: Some(latest_ms.saturating_sub(MAX_LENGTH_MS)),
             ..PullFilter::default()
         };
-        let pulls = pulls::sized(api, &visit.caller, &filter, MAX_PULLS).await?;
+        let pulls = operations::pulls::sized(api, &visit.caller, &filter, MAX_PULLS).await?;
         let is_private = pulls.iter().any(|it| it.view.record.private);
         let before = before.and_then(|it| it.rollout.as_ref());
         Ok(Self {
@@ -87,11 +87,11 @@ async fn reading(api: &Api, repository: &Repository, is_private: bool) -> Upstre
     // Schedulers do not learn the names of private content.
     let are_own =
         Vec::from_iter(leased.map(|it| it.contains(repository) || (is_private && it.is_empty())));
-    let [.., rate, _requests, _uploaded] = api.counters.with_state(|board| board.rates());
+    let rates = api.counters.with_state(|board| board.rates());
     match (are_own.contains(&true), are_own.contains(&false)) {
         (false, _) => UpstreamReading::Idle,
         (true, true) => UpstreamReading::AmongOthers,
-        (true, false) => UpstreamReading::Alone(rate),
+        (true, false) => UpstreamReading::Alone(rates.upstream_bytes),
     }
 }
 

@@ -1,8 +1,6 @@
 //! Running downloads: all tasks with the links between their nodes, and one task with its pieces.
 
-use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary};
 use maud::{Markup, html};
@@ -13,11 +11,9 @@ use super::layout::{
 use super::picture::pieces::{Bar, piece_map};
 use super::search::{Filter, ListQuery, SortKeys};
 use super::{pulls, text};
-use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::problem::Problem;
-use crate::api::tasks::{self as api_tasks, Topology};
-use crate::users::credentials::ApiCaller;
+use crate::operations::problem::Problem;
+use crate::operations::tasks::Topology;
+use crate::operations::{self, Api};
 
 /// Maximum number of nodes whose pieces are drawn.
 const BARS: usize = 64;
@@ -42,11 +38,9 @@ const SORTS: SortKeys<TaskSummary> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<TaskQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             // One page of the API has the thousand downloads with the most nodes.
@@ -55,13 +49,13 @@ pub(super) async fn list(
                 after: None,
                 ..listing.query.clone()
             };
-            let mut tasks = api_tasks::list(State(api.clone()), Query(all)).await?.0;
+            let mut tasks = operations::tasks::list(&api, visit.authorized()?, all).await?;
             let is_idle = tasks.items.is_empty() && !listing.is_filtered();
             let below = if is_idle {
                 let pulled = pulls::latest(&api, &visit, None, PULLS).await?;
                 html! { @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, |_| None)) } }
             } else {
-                link_table(&api_tasks::swarm(State(api)).await.0)
+                link_table(&operations::tasks::swarm(&api, visit.authorized()?).await?)
             };
             let page = listing.page(SORTS, tasks.items)?;
             (tasks.items, tasks.next) = (page.items, page.next);
@@ -148,14 +142,12 @@ fn speed(rate: Option<u64>) -> String {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
-    headers: HeaderMap,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
-        .live(&api, id, move |api, _, id| async move {
-            let task = api_tasks::show(State(api), Path(id)).await?.0;
+        .live(&api, id, move |api, visit, id| async move {
+            let task = operations::tasks::show(&api, visit.authorized()?, id).await?;
             Ok(ConsolePage {
                 title: format!("Task for {}", name(&task.task)),
                 main: task_details(&task),

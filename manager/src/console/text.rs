@@ -77,7 +77,7 @@ pub(super) fn short(digest: &str) -> &str {
 
 /// A unix time in ms, as `3 s ago` or `in 2 h`, with the exact time as a tooltip.
 pub(super) fn time(ms: u64) -> Markup {
-    let now = crate::users::now().unsigned_abs();
+    let now = crate::time::now().unsigned_abs();
     let seconds = now.abs_diff(ms) / 1000;
     let relative = if ms > now {
         format!("in {}", duration(seconds))
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn times_are_shown_relative_to_now() {
-        let now = crate::users::now().unsigned_abs();
+        let now = crate::time::now().unsigned_abs();
         let text = |ms| time(ms).into_string();
         assert!(text(now - 3_600_000).contains(">60 min ago<"));
         assert!(text(now - 3 * 86_400_000).contains(">3 days ago<"));

@@ -2,7 +2,6 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use darner_api::page::List;
@@ -12,16 +11,12 @@ use maud::{Markup, html};
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other};
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action};
 use super::search::{ListQuery, SortKeys};
 use super::text;
-use crate::api::Api;
-use crate::api::body::Json;
-use crate::api::join;
-use crate::api::page::Page as PageQuery;
-use crate::api::problem::Problem;
-use crate::api::tokens as api_tokens;
-use crate::users::credentials::ApiCaller;
+use crate::operations::page::Page as PageQuery;
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
@@ -52,19 +47,13 @@ const JOIN_SORTS: SortKeys<JoinTokenInfo> = &[
 
 pub(super) async fn list(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let read = |query| async {
-            Ok(
-                api_tokens::list(State(api.clone()), visit.extension(), query)
-                    .await?
-                    .0,
-            )
-        };
+        let read =
+            |query| async { operations::tokens::list(&api, visit.authorized()?, query).await };
         let tokens = listing.load(SORTS, read).await?;
         Ok(ConsolePage {
             title: "Tokens".to_owned(),
@@ -129,17 +118,15 @@ fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     }
 }
 
-pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
+pub(super) async fn new(visit: PageVisit) -> Response {
     visit.page(&create_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
     match make(api, &visit, &submitted).await {
         Ok(created) => visit.form_result(&once("/tokens", "Token created", &created.token)),
         Err(problem) => visit.rejected(&problem, create_page(&visit, &submitted)),
@@ -156,8 +143,7 @@ async fn make(
         role: submitted.parse("role")?,
         expires_in_seconds: submitted.number("life")?,
     };
-    let (_, created) = api_tokens::create(State(api), visit.extension(), Json(new)).await?;
-    Ok(created.0)
+    operations::tokens::create(&api, visit.authorized()?, new).await
 }
 
 /// Shows a new secret, once.
@@ -175,25 +161,21 @@ fn once(back: &str, title: &str, secret: &str) -> ConsolePage {
 
 pub(super) async fn revoke(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
-    match api_tokens::revoke(State(api), visit.extension(), Path(id)).await {
-        Ok(_) => see_other("/tokens"),
-        Err(problem) => visit.problem(&problem),
-    }
+    let revoked = async { operations::tokens::revoke(&api, visit.authorized()?, id).await };
+    visit.redirect(revoked.await, "/tokens")
 }
 
 pub(super) async fn list_join(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let read = |query| async { Ok(join::list(State(api.clone()), query).await?.0) };
+        let read = |query| async { operations::join::list(&api, visit.authorized()?, query).await };
         let tokens = listing.load(JOIN_SORTS, read).await?;
         Ok(ConsolePage {
             title: "Join tokens".to_owned(),
@@ -254,17 +236,15 @@ fn create_join_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage
     }
 }
 
-pub(super) async fn new_join(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
+pub(super) async fn new_join(visit: PageVisit) -> Response {
     visit.page(&create_join_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create_join(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     match make_join(api, &visit, &submitted).await {
         Ok(created) => {
             let mut page = once("/join-tokens", "Join token created", &created.token);
@@ -289,18 +269,14 @@ async fn make_join(
         uses: submitted.number("uses")?,
         expires_in_seconds: submitted.number("life")?,
     };
-    let (_, created) = join::create(State(api), visit.extension(), Json(new)).await?;
-    Ok(created.0)
+    operations::join::create(&api, visit.authorized()?, new).await
 }
 
 pub(super) async fn revoke_join(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(id): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
-    match join::revoke(State(api), visit.extension(), Path(id)).await {
-        Ok(_) => see_other("/join-tokens"),
-        Err(problem) => visit.problem(&problem),
-    }
+    let revoked = async { operations::join::revoke(&api, visit.authorized()?, id).await };
+    visit.redirect(revoked.await, "/join-tokens")
 }

@@ -2,10 +2,8 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::triggers::{Hook, NewHook, NewSchedule, Schedule, WebhookSettings};
-use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::confirm::confirm_button;
@@ -15,14 +13,11 @@ use super::jobs::{content, plan, rate, target_fields};
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other};
 use super::search::{ListQuery, SortKeys};
 use super::text;
-use crate::api::Api;
-use crate::api::body::{Json, Query};
-use crate::api::named::ResourceChange;
-use crate::api::page::Page as PageQuery;
-use crate::api::problem::Problem;
-use crate::api::schedules as api_schedules;
-use crate::api::webhooks as api_webhooks;
-use crate::users::credentials::ApiCaller;
+use crate::operations::named::ResourceChange;
+use crate::operations::page::Page as PageQuery;
+use crate::operations::problem::Problem;
+use crate::operations::roles::Operation;
+use crate::operations::{self, Api};
 
 const KINDS: &[(&str, &str)] = &[
     ("harbor", "Harbor"),
@@ -48,24 +43,19 @@ const WEBHOOK_SORTS: SortKeys<Hook> = &[
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let all = || Query(PageQuery::default());
-        let schedules = api_schedules::list(State(api.clone()), visit.extension(), all())
-            .await?
-            .0;
-        let hooks = api_webhooks::list(State(api.clone()), visit.extension(), all())
-            .await?
-            .0;
+        let all = PageQuery::default;
+        let schedules = operations::schedules::list(&api, visit.authorized()?, all()).await?;
+        let hooks = operations::webhooks::list(&api, visit.authorized()?, all()).await?;
         Ok(ConsolePage {
             title: "Schedules and webhooks".to_owned(),
             actions: html! {
-                @if visit.has_role(UserRole::Admin) { (secondary_action("/new/webhook", "Create a webhook")) }
-                @if visit.has_role(UserRole::Operator) { (action("/new/schedule", "Create a schedule")) }
+                @if visit.may(operations::webhooks::create) { (secondary_action("/new/webhook", "Create a webhook")) }
+                @if visit.may(operations::schedules::create) { (action("/new/schedule", "Create a schedule")) }
             },
             main: html! {
                 (schedule_table(&visit, schedules.items, &listing))
@@ -105,7 +95,12 @@ fn schedule_table(
             html! { (schedule.job.to) @if schedule.job.unpack { ", unpacked" } },
             html! { @for name in schedule.job.names() { (name) br; } },
             html! { (schedule.by) },
-            remove_button(visit, UserRole::Operator, "/schedules", &schedule.name),
+            remove_button(
+                visit,
+                operations::schedules::remove,
+                "/schedules",
+                &schedule.name,
+            ),
         ]
     });
     let empty = html! { "A schedule loads images onto nodes at times of the day, such as each night before work begins. " a href="/new/schedule" { "Create one" } "." };
@@ -135,16 +130,21 @@ fn webhook_table(
             html! { @for repository in &hook.settings.repositories { (repository) br; } },
             html! { (hook.settings.to) @if hook.settings.unpack { ", unpacked" } },
             html! { (hook.by) },
-            remove_button(visit, UserRole::Admin, "/webhooks", &hook.name),
+            remove_button(visit, operations::webhooks::remove, "/webhooks", &hook.name),
         ]
     });
     let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once. " a href="/new/webhook" { "Create one" } "." };
     listing.table("Webhooks", columns, WEBHOOK_SORTS, rows, &empty)
 }
 
-pub(super) fn remove_button(visit: &PageVisit, needs: UserRole, path: &str, name: &str) -> Markup {
+pub(super) fn remove_button<A>(
+    visit: &PageVisit,
+    remove: impl Operation<A>,
+    path: &str,
+    name: &str,
+) -> Markup {
     html! {
-        @if visit.has_role(needs) { (confirm_button(visit, &format!("{path}/{name}/remove"), "Remove", name)) }
+        @if visit.may(remove) { (confirm_button(visit, &format!("{path}/{name}/remove"), "Remove", name)) }
     }
 }
 
@@ -165,8 +165,7 @@ fn new_schedule_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePag
     }
 }
 
-pub(super) async fn new_schedule(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
+pub(super) async fn new_schedule(visit: PageVisit) -> Response {
     visit.page(&new_schedule_page(&visit, &SubmittedForm::default()))
 }
 
@@ -193,24 +192,22 @@ fn new_webhook_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage
     }
 }
 
-pub(super) async fn new_hook(Extension(caller): Extension<ApiCaller>) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
+pub(super) async fn new_hook(visit: PageVisit) -> Response {
     visit.page(&new_webhook_page(&visit, &SubmittedForm::default()))
 }
 
 pub(super) async fn create_schedule(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let created = async {
         let new = NewSchedule {
             name: submitted.parse("name")?,
             cron: submitted.get("cron").to_owned(),
             job: plan(&submitted)?,
         };
-        api_schedules::create(State(api), visit.extension(), Json(new)).await
+        operations::schedules::create(&api, visit.authorized()?, new).await
     };
     match created.await {
         Ok(_) => see_other("/schedules"),
@@ -220,10 +217,9 @@ pub(super) async fn create_schedule(
 
 pub(super) async fn create_hook(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let created = async {
         let job = plan(&submitted)?;
         let repositories = submitted.get("repositories").split_whitespace();
@@ -241,7 +237,7 @@ pub(super) async fn create_hook(
                 pod: job.pod,
             },
         };
-        api_webhooks::create_webhook(&api, &visit.caller, new).await
+        operations::webhooks::create(&api, visit.authorized()?, new).await
     };
     match created.await {
         Ok(created) => visit.form_result(&ConsolePage {
@@ -260,26 +256,24 @@ pub(super) async fn create_hook(
 
 pub(super) async fn remove_schedule(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let removed = async {
         let change = ResourceChange::in_path(&visit.caller, &name, None)?;
-        api_schedules::remove(State(api), change).await
+        operations::schedules::remove(&api, visit.authorized()?, change).await
     };
     visit.redirect(removed.await, "/schedules")
 }
 
 pub(super) async fn remove_hook(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
+    visit: PageVisit,
     Path(name): Path<String>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let removed = async {
         let change = ResourceChange::in_path(&visit.caller, &name, None)?;
-        api_webhooks::remove(State(api), change).await
+        operations::webhooks::remove(&api, visit.authorized()?, change).await
     };
     visit.redirect(removed.await, "/schedules")
 }

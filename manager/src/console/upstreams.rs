@@ -1,10 +1,7 @@
 //! Registries: whether they answer, their rate limits, and what nodes read from them.
 
-use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::Response;
-use darner_api::users::UserRole;
 use darner_proto::pattern::RegistryPattern;
 use maud::{Markup, html};
 
@@ -14,10 +11,9 @@ use super::layout::{
 use super::picture::chart::{ChartSteps, chart, spans};
 use super::search::{ListQuery, SortKeys};
 use super::{overview as first_page, text};
-use crate::api::Api;
-use crate::api::overview::{self, PastSpan, UpstreamInfo};
-use crate::api::problem::Problem;
-use crate::users::credentials::ApiCaller;
+use crate::operations::overview::{PastSpan, UpstreamInfo};
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
 
 /// Registries with a chart: those with the most bytes.
 const CHARTS: usize = 12;
@@ -38,19 +34,17 @@ pub(super) struct RegistriesQuery {
 
 pub(super) async fn show(
     State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
+    visit: PageVisit,
     listing: Result<ListQuery<RegistriesQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/upstreams", &headers);
     visit
         .search(&api, listing, move |api, visit, listing| async move {
-            let upstreams = overview::upstreams(State(api.clone())).await.0.items;
+            let upstreams = operations::overview::upstreams(&api, visit.authorized()?).await?.items;
             let (sums, upstreams): (Vec<_>, Vec<_>) = upstreams.into_iter().partition(is_sum);
             let page = listing.page(SORTS, upstreams.clone())?;
             Ok(ConsolePage {
                 title: "Registries".to_owned(),
-                actions: html! { @if visit.has_role(UserRole::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
+                actions: html! { @if visit.may(operations::clusters::replace) { (secondary_action("/clusters/default", "Configure registries")) } },
                 main: html! {
                     (registries(&page.items, &listing))
                     (next_page_link(&listing.path(), page.next.as_deref()))
@@ -75,7 +69,7 @@ fn registries(upstreams: &[UpstreamInfo], listing: &ListQuery<RegistriesQuery>) 
         ConsoleColumn::Number("Failed reads"),
         ConsoleColumn::Number("Nodes"),
     ];
-    let now = crate::users::now().unsigned_abs();
+    let now = crate::time::now().unsigned_abs();
     let rows = upstreams.iter().map(|upstream| {
         let backoff_until = upstream.quiet_until.map(|until| until * 1000);
         let backoff_until = backoff_until.filter(|until| *until > now);

@@ -4,7 +4,7 @@
 use sqlx::Row as _;
 
 use super::{DatabaseError, ManagerDatabase};
-use crate::users::audit::{self, AuditEntry};
+use crate::database::audit::{self, AuditEntry};
 
 /// The document and its revision.
 pub(crate) async fn read(database: &ManagerDatabase) -> Result<(i64, String), DatabaseError> {

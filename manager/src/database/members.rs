@@ -15,7 +15,7 @@ use sqlx::{AnyConnection, Row as _};
 
 use super::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::membership::{MemberKey, MemberRecord, MembershipSnapshot, RemoteMembers};
-use crate::users::now;
+use crate::time::now;
 
 pub(crate) mod departures;
 mod rows;

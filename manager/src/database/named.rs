@@ -6,7 +6,7 @@ use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, AssertSqlSafe};
 
 use super::{DatabaseError, ManagerDatabase, WriteTransaction};
-use crate::users::audit;
+use crate::database::audit;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NamedTable {

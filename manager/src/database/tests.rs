@@ -17,7 +17,7 @@ use super::*;
 use crate::members::Members;
 use crate::membership::{MemberKey, MemberRecord, MembershipSnapshot, RemoteMembers, Timing};
 use crate::metrics::ManagerMetrics;
-use crate::users::now;
+use crate::time::now;
 
 fn record(id: &str, role: Role, last_seen: u64) -> (MemberKey, MemberRecord) {
     let host = Host {

@@ -8,12 +8,12 @@ use http::HeaderMap;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::database::audit;
 use crate::database::testing::TestDatabase;
 use crate::jobs::JobFilter;
 use crate::members::Members;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
-use crate::users::audit;
 
 fn jobs(database: &ManagerDatabase) -> Jobs {
     let metrics = ManagerMetrics::default();

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use darner_proto::imports::{ImportList, ImportRow, ImportedImage};
 
+use crate::database::audit;
 use crate::database::{DatabaseError, ManagerDatabase};
-use crate::users::audit;
 
 pub(super) async fn ids(database: &ManagerDatabase) -> Result<BTreeSet<u64>, DatabaseError> {
     let mut connection = database.read().await?;

@@ -51,7 +51,7 @@ impl FromStr for Cron {
             text: text.to_owned(),
             parsed,
         };
-        match cron.after(crate::users::now()) {
+        match cron.after(crate::time::now()) {
             Some(_) => Ok(cron),
             None => Err(Invalid::new(
                 "cron",

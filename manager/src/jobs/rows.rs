@@ -7,9 +7,9 @@ use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
 use super::JobFilter;
+use crate::database::audit;
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
-use crate::users::audit;
 
 /// How many ended jobs are kept.
 const MAX_ENDED_JOBS: i64 = 1000;

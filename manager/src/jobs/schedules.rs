@@ -21,8 +21,8 @@ use super::{IdempotencyKey, JobError, JobRequest, Jobs, Requester};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::time::now;
 use crate::users::accounts::decode;
-use crate::users::now;
 
 /// Interval between checks for due schedules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

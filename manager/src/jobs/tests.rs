@@ -13,10 +13,10 @@ use proptest::prelude::*;
 
 use super::board::{ABSENT_MS, DEFAULT_CONCURRENCY, SILENT_MS};
 use super::*;
+use crate::database::audit;
 use crate::database::testing::{TestDatabase, wait_for_blocked_statement};
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
-use crate::users::audit;
 
 mod cost;
 mod digests;

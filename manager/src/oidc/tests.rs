@@ -15,8 +15,8 @@ use url::Url;
 
 use super::token::tests::Signer;
 use super::*;
+use crate::database::audit;
 use crate::database::testing::TestDatabase;
-use crate::users::audit;
 use crate::users::credentials::by_session;
 
 /// The mock provider: the next user, and the requests that it received.

@@ -11,9 +11,9 @@ use serde_json::{Value, from_value, json};
 use super::writer::{MemberReport, PullReportWriter};
 use super::*;
 use crate::api::tests::ApiFixture;
+use crate::database::audit;
 use crate::database::conditions::fetch;
 use crate::database::testing::TestDatabase;
-use crate::users::audit;
 
 mod bounds;
 

@@ -5,8 +5,8 @@ use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
 use super::{RETENTION, RemovalRequest, RequestedRemoval};
+use crate::database::audit;
 use crate::database::{DatabaseError, ManagerDatabase};
-use crate::users::audit;
 
 /// Stores a removal at `now` under the next free number above `above`, with its line in the audit
 /// log.

@@ -5,7 +5,7 @@ use darner_api::users::{Account, UserRole};
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
-use super::audit;
+use crate::database::audit;
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
@@ -56,7 +56,7 @@ pub(super) async fn add(
         .bind(name.as_str().to_owned())
         .bind(role.as_str())
         .bind(password.to_owned())
-        .bind(super::now())
+        .bind(crate::time::now())
         .execute(&mut **tx)
         .await?;
     audit::add(tx, actor, "user.create", name.as_str(), role.as_str()).await

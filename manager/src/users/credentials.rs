@@ -10,9 +10,11 @@ use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
 use super::accounts::{self, decode};
-use super::{INVITATION, SESSION, TOKEN_PREFIX, audit, hash_of, milliseconds, now};
+use super::{INVITATION, SESSION, TOKEN_PREFIX, hash_of};
+use crate::database::audit;
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::random;
+use crate::time::{milliseconds, now};
 
 /// Maximum number of tokens of one account.
 pub const MAX_TOKENS: i64 = 100;

@@ -11,8 +11,10 @@ use sqlx::{AnyConnection, Row as _};
 
 use super::accounts::{NO_PASSWORD, decode};
 use super::credentials::{NewSession, insert_session};
-use super::{audit, hash_of, milliseconds, now};
+use super::hash_of;
+use crate::database::audit;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::time::{milliseconds, now};
 
 /// Maximum number of logins in progress; beyond it the oldest are dropped.
 const MAX_PENDING: i64 = 1000;
@@ -67,7 +69,7 @@ pub async fn begin(
             .execute(&mut *tx)
             .await?;
         let document = serde_json::to_string(pending).map_err(invalid_login)?;
-        let expires = now().saturating_add(milliseconds(crate::oidc::LOGIN_TIMEOUT));
+        let expires = now().saturating_add(milliseconds(super::LOGIN_TIMEOUT));
         sqlx::query(
             "INSERT INTO oidc_login (state, browser, document, expires) VALUES ($1, $2, $3, $4)",
         )

@@ -146,7 +146,7 @@ fn failing(errors: u64) -> Figures {
     figures.upstreams[0].remaining = None;
     figures.upstreams[0].last_error = (errors > 0).then(|| FailedRead {
         message: "it rains".to_owned(),
-        at_ms: crate::users::now().unsigned_abs(),
+        at_ms: crate::time::now().unsigned_abs(),
     });
     figures
 }
@@ -168,11 +168,11 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     for member in [&m, &n, &s] {
         fixture.api.counters.report(member.clone(), failing(0));
     }
-    let now = crate::users::now();
+    let now = crate::time::now();
     step(now);
     let overview = async || get(&fixture, "/api/v1/overview").await;
     let (api, metrics) = (std::sync::Arc::new(fixture.api.clone()), Default::default());
-    crate::api::health::metrics::export(&api, &metrics);
+    crate::operations::health::metrics::export(&api, &metrics);
     let exported = |labels: &str| {
         metrics
             .encode()
@@ -281,7 +281,10 @@ async fn follow(fixture: &ApiFixture, uri: &str) -> ReceivedEvents {
     let token = format!("Bearer {}", fixture.token(UserRole::Viewer));
     let request = Request::get(uri).header("authorization", token);
     let request = request.body(Body::empty()).unwrap();
-    let response = routes(fixture.api.clone()).oneshot(request).await.unwrap();
+    let response = web::router(fixture.api.clone())
+        .oneshot(request)
+        .await
+        .unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     assert_eq!(
         response.headers()[header::CONTENT_TYPE],

@@ -5,8 +5,8 @@ use darner_proto::figures::Figures;
 use futures_util::StreamExt as _;
 
 use super::*;
-use crate::api::concealed::HIDDEN;
 use crate::images::tests::{digest, facts, full_report, held, node};
+use crate::operations::concealed::HIDDEN;
 
 /// It is a part of every private name.
 const CANARY: &str = "canary";
@@ -74,7 +74,7 @@ async fn fixture() -> (ApiFixture, String) {
 async fn read(fixture: &ApiFixture, role: UserRole, uri: &str, accept: &str) -> String {
     let request = Request::get(uri).header("accept", accept);
     let request = request.header("authorization", format!("Bearer {}", fixture.token(role)));
-    let response = routes(fixture.api.clone()).oneshot(request.body(Body::empty()).unwrap());
+    let response = web::router(fixture.api.clone()).oneshot(request.body(Body::empty()).unwrap());
     let mut chunks = response.await.unwrap().into_body().into_data_stream();
     let first = chunks.next().await.transpose().unwrap().unwrap_or_default();
     String::from_utf8(first.to_vec()).unwrap()
@@ -83,13 +83,9 @@ async fn read(fixture: &ApiFixture, role: UserRole, uri: &str, accept: &str) -> 
 #[tokio::test]
 async fn viewers_read_no_private_name_at_any_route_or_page() {
     let (fixture, job) = fixture().await;
-    let groups = routes_by_access().into_iter();
-    let groups = groups.filter(|(needs, _)| *needs == AccessRequirement::Role(UserRole::Viewer));
-    let paths = groups
-        .flat_map(|(_, routes)| routes)
-        .map(|route| route.path);
+    let paths = routes().into_iter().map(|route| route.path);
     let mut telling = BTreeSet::new();
-    for path in paths.chain(console::pages_of_viewers()) {
+    for path in paths.chain(crate::console::pages().map(|(_, path)| path)) {
         let id = if path.contains("/jobs/") { &job } else { "one" };
         let uri = path.replace("{id}", id).replace("{name}", "one");
         let uri = uri.replace("{digest}", &digest("open").to_string());
@@ -144,7 +140,7 @@ async fn viewers_read_the_names_of_public_images() {
 
 #[tokio::test]
 async fn digests_layers_and_errors_are_hidden_with_their_image() {
-    use crate::api::concealed::Conceal as _;
+    use crate::operations::concealed::Conceal as _;
     let (fixture, id) = fixture().await;
     let item = |image, name: &str| JobItem {
         coming: vec![LayerProgress {

@@ -7,13 +7,17 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
+use crate::api::listener::ApiListener;
 
 async fn listening(fixture: &ApiFixture) -> SocketAddr {
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let listener = Listener::bind(any_port, MAX_CONNECTIONS).await.unwrap();
     let address = listener.address();
     let shutdown = fixture.api.shutdown.clone();
-    shutdown.spawn(serve(ApiListener::Plain(listener), fixture.api.clone()));
+    shutdown.spawn(web::serve(
+        ApiListener::Plain(listener),
+        fixture.api.clone(),
+    ));
     address
 }
 

@@ -1,4 +1,4 @@
-//! Derives the OpenAPI description from the handlers, and compares it with the one that the API serves.
+//! Derives the OpenAPI description from the operations, and compares it with the one that the API serves.
 
 use darner_api::problem::ProblemDocument;
 use utoipa::openapi::security::{
@@ -52,10 +52,7 @@ impl Modify for Security {
 }
 
 fn document() -> utoipa::openapi::OpenApi {
-    let routes = routes_by_access()
-        .into_iter()
-        .flat_map(|(_, routes)| routes)
-        .map(|route| route.description);
+    let routes = routes().into_iter().map(|route| route.description);
     let router = OpenApiRouter::with_openapi(ApiDocument::openapi());
     let mut document = routes.fold(router, OpenApiRouter::routes).into_openapi();
     // Every operation can refuse a request.

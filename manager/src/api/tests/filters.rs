@@ -6,7 +6,7 @@ use darner_proto::name::Repository;
 use darner_proto::swarms::TaskView;
 
 use super::*;
-use crate::api::tasks;
+use crate::operations::tasks;
 use crate::swarms::view::{RunningTask, SwarmsView};
 
 /// Reads a list page by page and returns the values at `key`; each page but the last is full.

@@ -112,71 +112,28 @@ async fn errors_are_problem_documents() {
 }
 
 /// The method, path, requirement and description of every route.
-fn operations() -> Vec<(String, String, AccessRequirement, Value)> {
+pub(crate) fn described_routes() -> Vec<(String, String, AccessRequirement, Value)> {
     let mut all = Vec::new();
-    for (need, routes) in routes_by_access() {
-        for route in routes {
-            let (_, paths, _) = route.description;
-            let item = paths.get_path_item(route.path).expect(route.path);
-            for (method, operation) in json!(item).as_object().unwrap() {
-                all.push((
-                    method.to_uppercase(),
-                    route.path.to_owned(),
-                    need,
-                    operation.clone(),
-                ));
-            }
+    for route in routes() {
+        let (_, paths, _) = route.description;
+        let item = paths.get_path_item(route.path).expect(route.path);
+        for (method, operation) in json!(item).as_object().unwrap() {
+            all.push((
+                method.to_uppercase(),
+                route.path.to_owned(),
+                route.needs,
+                operation.clone(),
+            ));
         }
     }
     all
 }
 
-/// Every route accepts the roles that it is for and refuses the others, whatever the request.
-#[tokio::test]
-async fn every_route_refuses_unauthorised_callers() {
-    let fixture = ApiFixture::with(&[]).await;
-    for (method, path, need, _) in &operations() {
-        let uri = path
-            .replace("{name}", "nobody")
-            .replace("{id}", "none")
-            .replace("{digest}", "none")
-            .replace("{number}", "none");
-        let (head, _) = fixture.request(method, &uri, &[], Value::Null).await;
-        assert_ne!(head.status(), 405, "{method} {uri} is only described");
-        let anonymous = head.status() != StatusCode::UNAUTHORIZED;
-        assert_eq!(
-            anonymous,
-            *need == AccessRequirement::Public,
-            "{method} {uri}"
-        );
-        for role in UserRole::ALL {
-            let (head, problem) = fixture.request_as(role, method, &uri, Value::Null).await;
-            // A role is not enough for a route with a secret of its own.
-            let unknown = head.status() == StatusCode::UNAUTHORIZED;
-            assert_eq!(
-                unknown,
-                *need == AccessRequirement::Secret,
-                "{method} {uri}"
-            );
-            let allowed = match need {
-                AccessRequirement::Public | AccessRequirement::Secret => true,
-                AccessRequirement::Role(required) => role >= *required,
-            };
-            let refused = head.status() == StatusCode::FORBIDDEN
-                && problem["detail"]
-                    .as_str()
-                    .unwrap()
-                    .contains("needs the role");
-            assert_eq!(refused, !allowed, "{method} {uri} as {role:?}: {problem}");
-        }
-    }
-}
-
-/// A route in the wrong group must not go unnoticed.
+/// An operation with the wrong role must not go unnoticed.
 #[test]
 fn public_routes_are_described_so_and_viewers_change_only_their_own_access() {
     let mut of_viewers = BTreeSet::new();
-    for (method, path, need, operation) in operations() {
+    for (method, path, need, operation) in described_routes() {
         let public = operation["security"] == json!([{}]);
         assert_eq!(public, need == AccessRequirement::Public, "{method} {path}");
         if method != "GET" && need == AccessRequirement::Role(UserRole::Viewer) {

@@ -27,7 +27,7 @@ async fn a_schedule_is_made_changed_and_removed() {
     let (head, created) = as_operator("POST", all, schedule("0 3 * * *")).await;
     assert_eq!(head.status(), StatusCode::CREATED, "{created}");
     assert_eq!(created["job"], schedule("")["job"]);
-    assert!(created["next_ms"].as_i64() > Some(crate::users::now()));
+    assert!(created["next_ms"].as_i64() > Some(crate::time::now()));
     let (head, _) = as_operator("POST", all, schedule("0 4 * * *")).await;
     assert_eq!(head.status(), StatusCode::CONFLICT);
 

@@ -6,7 +6,7 @@ use darner_api::clusters::ClusterSettings;
 use darner_service::values::show_rate;
 use serde_json::{Value, json};
 
-use crate::users::audit::AuditLine;
+use crate::database::audit::AuditLine;
 
 /// The values of a cluster's settings by their dotted names. A list has several.
 type SettingValues = BTreeMap<String, Vec<String>>;

@@ -4,10 +4,10 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::Traffic;
-use crate::api::overview::PastSpan;
 use crate::console::pulls::key;
 use crate::console::text;
 use crate::figures::history::{ChartSpan, Point, rate};
+use crate::operations::overview::PastSpan;
 
 const HEIGHT: u64 = 1000;
 /// Maximum number of grid lines.
@@ -47,7 +47,7 @@ impl<const N: usize> ChartSteps<N> {
             let points = history(span);
             Self::new(
                 &points,
-                points.last().map_or_else(crate::users::now, |it| it.0),
+                points.last().map_or_else(crate::time::now, |it| it.0),
                 span.ms(),
             )
         })

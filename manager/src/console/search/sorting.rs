@@ -6,9 +6,8 @@ use maud::Markup;
 use serde::de::DeserializeOwned;
 
 use super::{ListQuery, address, is_filter};
-use crate::api::body::Query;
-use crate::api::problem::Problem;
 use crate::console::layout::{ConsoleColumn, ROWS, SortLink, sortable_table};
+use crate::operations::problem::Problem;
 
 pub(super) const ORDER: &str = "order";
 
@@ -157,7 +156,7 @@ impl<Q: DeserializeOwned + Clone> ListQuery<Q> {
     pub(in crate::console) async fn load<T, F>(
         &self,
         keys: SortKeys<T>,
-        read: impl Fn(Query<Q>) -> F,
+        read: impl Fn(Q) -> F,
     ) -> Result<List<T>, Problem>
     where
         F: Future<Output = Result<List<T>, Problem>>,
@@ -165,14 +164,14 @@ impl<Q: DeserializeOwned + Clone> ListQuery<Q> {
         if self.is_sorted() {
             self.page(keys, self.load_all(read).await?)
         } else {
-            read(Query(self.query.clone())).await
+            read(self.query.clone()).await
         }
     }
 
     /// All items that match the filters.
     pub(in crate::console) async fn load_all<T, F>(
         &self,
-        read: impl Fn(Query<Q>) -> F,
+        read: impl Fn(Q) -> F,
     ) -> Result<Vec<T>, Problem>
     where
         F: Future<Output = Result<List<T>, Problem>>,
@@ -182,7 +181,7 @@ impl<Q: DeserializeOwned + Clone> ListQuery<Q> {
             let uri = self.with("after", after).parse::<Uri>().ok();
             let query = uri.and_then(|uri| axum::extract::Query::try_from_uri(&uri).ok());
             let query = query.ok_or_else(|| Problem::bad_request("the address is too long"))?;
-            let List { items, next } = read(Query(query.0)).await?;
+            let List { items, next } = read(query.0).await?;
             all.extend(items);
             after = next;
             if after.is_none() {

@@ -4,10 +4,10 @@ use darner_proto::id::HostId;
 use sqlx::{AnyConnection, Row as _};
 
 use super::rows::{ClockOffset, parse_member};
+use crate::database::audit;
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 use crate::membership::roster::{Departure, RosterChange};
-use crate::users::audit;
 
 /// Gives `members` the stored departures.
 pub(crate) async fn load(

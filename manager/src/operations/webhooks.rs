@@ -1,57 +1,36 @@
 //! Webhooks, and the notifications that registries send to them.
 
 use axum::body::{Body, to_bytes};
-use axum::extract::{Path, Request, State};
+use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::response::Response;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::name::Name;
 use darner_api::page::List;
 use darner_api::triggers::{Hook, MadeHook, NewHook, RegistryKind, WebhookSettings};
 
 use super::Api;
-use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::{Admin, Viewer};
 use crate::hooks::{HookError, MAX_BODY, NotificationResult, check_webhook};
-use crate::users::credentials::ApiCaller;
 
 /// Webhooks
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks", tag = "jobs", params(Page),
     responses((status = 200, body = List<Hook>))))]
-pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(page): Query<Page>,
-) -> Result<JsonResponse<List<Hook>>, Problem> {
+pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<Hook>, Problem> {
     let found = api.hooks.list(page.after(), page.rows_to_read()?).await?;
     let list = List::of(api.shown_to(&caller, found), page.limit()?, |hook| {
         hook.name.clone()
     });
-    Ok(JsonResponse(list))
+    Ok(list)
 }
 
 /// Create a webhook: pushes to a registry create jobs
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/webhooks", tag = "jobs", request_body = NewHook,
     responses((status = 201, body = MadeHook))))]
-pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewHook>,
-) -> Result<Response, Problem> {
-    let created = create_webhook(&api, &caller, new).await?;
-    let version = created.hook.version;
-    Ok(versioned(StatusCode::CREATED, created, version))
-}
-
-pub(crate) async fn create_webhook(
-    api: &Api,
-    caller: &ApiCaller,
-    new: NewHook,
-) -> Result<MadeHook, Problem> {
+pub(crate) async fn create(api: &Api, caller: Admin, new: NewHook) -> Result<MadeHook, Problem> {
     check_webhook(&new.hook).map_err(refused)?;
-    let change = ResourceChange::new(caller, new.name);
+    let change = ResourceChange::new(&caller, new.name);
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
     change.check("webhook", outcome)?;
     let hook = get_or_404(api, &change.name).await?;
@@ -63,18 +42,9 @@ pub(crate) async fn create_webhook(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The webhook's name")),
     responses((status = 200, body = Hook))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-) -> Result<Response, Problem> {
-    let found = get_or_404(&api, &name_in_path(&name)?).await?;
-    let version = found.version;
-    Ok(versioned(
-        StatusCode::OK,
-        api.shown_to(&caller, found),
-        version,
-    ))
+pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Hook, Problem> {
+    let found = get_or_404(api, &name_in_path(&name)?).await?;
+    Ok(api.shown_to(&caller, found))
 }
 
 /// Change a webhook; its kind and its secret stay
@@ -83,19 +53,20 @@ pub(crate) async fn show(
         ("If-Match" = String, Header, description = "The webhook's ETag, or * for any")),
     responses((status = 200, body = Hook))))]
 pub(crate) async fn replace(
-    State(api): State<Api>,
+    api: &Api,
+    _: Admin,
     change: ResourceChange,
-    Json(settings): Json<WebhookSettings>,
-) -> Result<Response, Problem> {
+    settings: WebhookSettings,
+) -> Result<Hook, Problem> {
     check_webhook(&settings).map_err(refused)?;
-    let kind: RegistryKind = get_or_404(&api, &change.name).await?.settings.kind;
+    let kind: RegistryKind = get_or_404(api, &change.name).await?.settings.kind;
     if kind != settings.kind {
         let why = "kind: cannot be changed; create another webhook";
         return Err(Problem::bad_request(why));
     }
     let outcome = api.hooks.change(change.for_database(), &settings).await?;
     change.check("webhook", outcome)?;
-    respond(&api, &change.name).await
+    get_or_404(api, &change.name).await
 }
 
 /// Remove a webhook; its jobs stay
@@ -103,13 +74,9 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The webhook's name"),
         ("If-Match" = Option<String>, Header, description = "The webhook's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    change: ResourceChange,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
     let outcome = api.hooks.remove(change.for_database()).await?;
-    change.check("webhook", outcome)?;
-    Ok(StatusCode::NO_CONTENT)
+    change.check("webhook", outcome)
 }
 
 /// Receive a notification of Harbor, distribution or GitHub, depending on the webhook's kind
@@ -119,15 +86,13 @@ pub(crate) async fn remove(
     security(("webhook" = [])),
     responses((status = 200, body = NotificationResult))))]
 pub(crate) async fn receive(
-    State(api): State<Api>,
-    Path(name): Path<String>,
+    api: &Api,
+    name: String,
     request: Request,
-) -> Result<JsonResponse<NotificationResult>, Problem> {
+) -> Result<NotificationResult, Problem> {
     let (head, body) = request.into_parts();
     let body = read_body(body).await?;
-    Ok(JsonResponse(
-        api.hooks.receive(&name, &head.headers, &body).await?,
-    ))
+    Ok(api.hooks.receive(&name, &head.headers, &body).await?)
 }
 
 async fn read_body(body: Body) -> Result<axum::body::Bytes, Problem> {
@@ -140,12 +105,6 @@ async fn read_body(body: Body) -> Result<axum::body::Bytes, Problem> {
 async fn get_or_404(api: &Api, name: &Name) -> Result<Hook, Problem> {
     let found = api.hooks.get(name).await?;
     found.ok_or_else(|| Problem::no_such("webhook", name.as_str()))
-}
-
-async fn respond(api: &Api, name: &Name) -> Result<Response, Problem> {
-    let hook = get_or_404(api, name).await?;
-    let version = hook.version;
-    Ok(versioned(StatusCode::OK, hook, version))
 }
 
 fn refused(error: darner_proto::invalid::Invalid) -> Problem {

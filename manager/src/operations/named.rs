@@ -1,16 +1,13 @@
 //! What clusters, schedules, webhooks and accounts have in common: people name them, and change a version of them.
 
-use axum::extract::{FromRequestParts, Path};
-use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::StatusCode;
 use darner_api::name::Name;
 
 use super::problem::Problem;
 use crate::database::named::{ChangeOutcome, NamedChange};
 use crate::users::credentials::ApiCaller;
 
-/// A caller's request to create, change or remove a resource. As an extractor it takes the name from the path and the
-/// version from `If-Match`, which only `DELETE` may leave out.
+/// A caller's request to create, change or remove a resource.
 #[derive(Debug)]
 pub(crate) struct ResourceChange {
     /// The actor for the audit log.
@@ -66,23 +63,6 @@ impl ResourceChange {
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for ResourceChange {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
-        let name = Path::<String>::from_request_parts(parts, state).await;
-        let Path(name) = name.map_err(|refused| Problem::bad_request(refused.body_text()))?;
-        let caller = parts.extensions.get().ok_or_else(Problem::unauthorized)?;
-        let tag = parts.headers.get(header::IF_MATCH);
-        let change = Self::in_path(caller, &name, tag.and_then(version))?;
-        if tag.is_none() && parts.method != Method::DELETE {
-            let why = "If-Match: is missing; give the ETag of what is to be changed, or *";
-            return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, why));
-        }
-        Ok(change)
-    }
-}
-
 /// Parses a name in a path. An invalid name is not found.
 pub(crate) fn name_in_path(name: &str) -> Result<Name, Problem> {
     name.parse()
@@ -93,14 +73,4 @@ pub(crate) fn name_in_path(name: &str) -> Result<Name, Problem> {
 pub(crate) fn stale() -> Problem {
     let why = "it has changed in the meantime; read it again";
     Problem::new(StatusCode::PRECONDITION_FAILED, why)
-}
-
-/// The version in `If-Match`; `None` for any (`*`).
-fn version(tag: &HeaderValue) -> Option<i64> {
-    let version = tag.to_str().ok().and_then(|text| {
-        let version = text.strip_prefix('"')?.strip_suffix('"')?;
-        version.parse().ok()
-    });
-    // An ETag that is not ours matches no version.
-    (tag != "*").then(|| version.unwrap_or(-1))
 }

@@ -2,18 +2,15 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::page::List;
 use darner_api::users::{MadeToken, NewToken, TokenInfo, UserRole};
 
 use super::Api;
-use super::body::{Json, Query};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Viewer;
 use crate::users::MAX_TOKEN_LIFE;
-use crate::users::credentials::{self, ApiCaller, ApiCredential, MAX_TOKENS};
+use crate::users::credentials::{self, ApiCredential, MAX_TOKENS};
 
 const MAX_LABEL: usize = 128;
 
@@ -21,25 +18,19 @@ const MAX_LABEL: usize = 128;
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tokens", tag = "people", params(Page),
     responses((status = 200, body = List<TokenInfo>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(page): Query<Page>,
-) -> Result<JsonResponse<List<TokenInfo>>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    page: Page,
+) -> Result<List<TokenInfo>, Problem> {
     let own = (caller.role < UserRole::Admin).then_some(&caller.account);
     let found = credentials::tokens(&api.database, own, page.after(), page.rows_to_read()?).await?;
-    Ok(JsonResponse(List::of(found, page.limit()?, |token| {
-        token.id.clone()
-    })))
+    Ok(List::of(found, page.limit()?, |token| token.id.clone()))
 }
 
 /// Create a token for the caller
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/tokens", tag = "people", request_body = NewToken,
     responses((status = 201, body = MadeToken))))]
-pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewToken>,
-) -> Result<(StatusCode, JsonResponse<MadeToken>), Problem> {
+pub(crate) async fn create(api: &Api, caller: Viewer, new: NewToken) -> Result<MadeToken, Problem> {
     if let ApiCredential::Token(_) = caller.by {
         // Otherwise an expiring token could renew itself.
         let why = "a token cannot make tokens: log in";
@@ -67,21 +58,17 @@ pub(crate) async fn create(
         ))
     })?;
     let token = token.reveal().to_owned();
-    Ok((StatusCode::CREATED, JsonResponse(MadeToken { info, token })))
+    Ok(MadeToken { info, token })
 }
 
 /// Revoke a token; only administrators can revoke those of other accounts
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "people",
     params(("id" = String, Path, description = "The token's id")),
     responses((status = 204))))]
-pub(crate) async fn revoke(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn revoke(api: &Api, caller: Viewer, id: String) -> Result<(), Problem> {
     // The response does not reveal whether another account has the token.
     if credentials::revoke(&api.database, &caller, &id).await? {
-        Ok(StatusCode::NO_CONTENT)
+        Ok(())
     } else {
         Err(Problem::no_such("API token", &id))
     }

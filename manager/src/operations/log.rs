@@ -1,16 +1,14 @@
 //! The audit log.
 
-use axum::Json as JsonResponse;
-use axum::extract::State;
 use chrono::DateTime;
 use darner_api::page::List;
 use serde::Deserialize;
 
 use super::Api;
-use super::body::Query;
 use super::page::{Page, text};
 use super::problem::Problem;
-use crate::users::audit::{self, AuditFilter, AuditLine};
+use super::roles::Admin;
+use crate::database::audit::{self, AuditFilter, AuditLine};
 
 /// Filters and paging of the audit log.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -42,17 +40,16 @@ pub(crate) struct AuditQuery {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/audit", tag = "people", params(AuditQuery),
     responses((status = 200, body = List<AuditLine>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Query(query): Query<AuditQuery>,
-) -> Result<JsonResponse<List<AuditLine>>, Problem> {
+    api: &Api,
+    _: Admin,
+    query: AuditQuery,
+) -> Result<List<AuditLine>, Problem> {
     let (page, filter) = query.parsed()?;
     let before = page.after.as_deref().map(str::parse::<i64>).transpose();
     let bad = |_| Problem::bad_request("after: is not a `next` value of this list");
     let before = before.map_err(bad)?;
     let found = audit::read(&api.database, filter, before, page.rows_to_read()?).await?;
-    Ok(JsonResponse(List::of(found, page.limit()?, |line| {
-        line.seq.to_string()
-    })))
+    Ok(List::of(found, page.limit()?, |line| line.seq.to_string()))
 }
 
 impl AuditQuery {

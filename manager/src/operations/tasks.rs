@@ -2,8 +2,6 @@
 //!
 //! Schedulers know no names or digests of private images, so neither do the users of this API.
 
-use axum::Json;
-use axum::extract::{Path, State};
 use axum::response::Response;
 use darner_api::tasks::{
     PieceRange, ShownTask, TaskKind, TaskList, TaskNode, TaskQuery, TaskSummary,
@@ -17,15 +15,15 @@ use darner_proto::swarms::{PartView, TaskView};
 use serde::Serialize;
 
 use super::Api;
-use super::body::Query;
 use super::live::LiveState;
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Viewer;
 use crate::swarms::view::{RunningTask, RunningTaskDetails, SwarmsView};
 
 /// The parsed filters of a [`TaskQuery`].
 #[derive(Debug, Default)]
-pub(super) struct TaskFilter {
+pub(crate) struct TaskFilter {
     kind: Option<TaskKind>,
     registry: Option<RegistryName>,
     repository: Option<RepositoryName>,
@@ -68,10 +66,7 @@ pub(crate) struct Topology {
 /// Running downloads
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks", tag = "tasks", params(TaskQuery),
     responses((status = 200, body = TaskList))))]
-pub(crate) async fn list(
-    State(api): State<Api>,
-    Query(query): Query<TaskQuery>,
-) -> Result<Json<TaskList>, Problem> {
+pub(crate) async fn list(api: &Api, _: Viewer, query: TaskQuery) -> Result<TaskList, Problem> {
     let filter = task_filter(&query)?;
     let page = Page {
         limit: query.limit,
@@ -83,8 +78,8 @@ pub(crate) async fn list(
         from.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
     let snapshot = api.swarms.all().await;
     let mut list = listed(&snapshot, &filter, from.unwrap_or(0), limit);
-    add_images(&api, &mut list.items);
-    Ok(Json(list))
+    add_images(api, &mut list.items);
+    Ok(list)
 }
 
 fn add_images(api: &Api, tasks: &mut [TaskSummary]) {
@@ -111,8 +106,9 @@ fn add_images(api: &Api, tasks: &mut [TaskSummary]) {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/events", tag = "tasks",
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `tasks`, each with a TaskList; reconnect when it ends"))))]
-pub(crate) async fn all_events(State(api): State<Api>) -> Result<Response, Problem> {
-    let streams = api.streams.clone();
+pub(crate) async fn all_events(api: &Api, _: Viewer) -> Result<Response, Problem> {
+    let streams = &api.streams;
+    let api = api.clone();
     let follow = move || {
         let api = api.clone();
         async move {
@@ -132,11 +128,8 @@ const MAX_STREAMED_TASKS: usize = 100;
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/{id}", tag = "tasks",
     params(("id" = String, Path, description = "The task's id")),
     responses((status = 200, body = ShownTask))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> Result<Json<ShownTask>, Problem> {
-    find_task(&api, &id).await.map(Json)
+pub(crate) async fn show(api: &Api, _: Viewer, id: String) -> Result<ShownTask, Problem> {
+    find_task(api, &id).await
 }
 
 /// A task, sent again whenever it changes, until no node takes part any more
@@ -144,11 +137,9 @@ pub(crate) async fn show(
     params(("id" = String, Path, description = "The task's id")),
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `task`, each with a ShownTask; reconnect when it ends"))))]
-pub(crate) async fn events(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> Result<Response, Problem> {
-    let streams = api.streams.clone();
+pub(crate) async fn events(api: &Api, _: Viewer, id: String) -> Result<Response, Problem> {
+    let streams = &api.streams;
+    let api = api.clone();
     let follow = move || {
         let (api, id) = (api.clone(), id.clone());
         async move {
@@ -162,9 +153,9 @@ pub(crate) async fn events(
 /// The links between parents and children of all tasks
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/swarm", tag = "tasks",
     responses((status = 200, body = Topology))))]
-pub(crate) async fn swarm(State(api): State<Api>) -> Json<Topology> {
+pub(crate) async fn swarm(api: &Api, _: Viewer) -> Result<Topology, Problem> {
     let snapshot = api.swarms.all().await;
-    Json(topology(&api, &snapshot))
+    Ok(topology(api, &snapshot))
 }
 
 async fn find_task(api: &Api, id: &str) -> Result<ShownTask, Problem> {
@@ -176,7 +167,7 @@ async fn find_task(api: &Api, id: &str) -> Result<ShownTask, Problem> {
     Ok(shown)
 }
 
-pub(super) fn listed(
+pub(crate) fn listed(
     snapshot: &SwarmsView,
     filter: &TaskFilter,
     from: usize,
@@ -320,7 +311,7 @@ fn ratio(part: u64, whole: u64) -> f64 {
     }
 }
 
-pub(super) fn task_filter(query: &TaskQuery) -> Result<TaskFilter, Problem> {
+pub(crate) fn task_filter(query: &TaskQuery) -> Result<TaskFilter, Problem> {
     let bad = |name: &str, error: Invalid| Problem::bad_request(format!("{name}: {error}"));
     let registry = query.registry.as_deref().map(str::parse).transpose();
     let repository = query.repository.as_deref().map(str::parse).transpose();

@@ -3,8 +3,6 @@
 //! Viewers see only public images. Private ones, from repositories that need a login, are shown to
 //! operators and administrators; for others they do not exist.
 
-use axum::extract::{Path, State};
-use axum::{Extension, Json};
 use darner_api::images::{ImageBlob, ImageHolder, ImageName, ImageQuery, ImageSummary, ShownImage};
 use darner_api::page::List;
 use darner_api::users::UserRole;
@@ -13,9 +11,9 @@ use darner_proto::id::HostId;
 use serde::Serialize;
 
 use super::Api;
-use super::body::Query;
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Viewer;
 use crate::images::catalog::Catalog;
 use crate::images::{
     CatalogHolderView, CatalogImageView, DigestPrefix, ImageCursor, ImageFilter, ImageRow,
@@ -44,10 +42,10 @@ pub(crate) struct ImageList {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images", tag = "images", params(ImageQuery),
     responses((status = 200, body = ImageList))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<ImageQuery>,
-) -> Result<Json<ImageList>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    query: ImageQuery,
+) -> Result<ImageList, Problem> {
     let (page, filter) = parse_query(query)?;
     let limit = page.limit()?;
     let after = page
@@ -74,25 +72,21 @@ pub(crate) async fn list(
             left_off: catalog.left_off(),
         }
     });
-    Ok(Json(list))
+    Ok(list)
 }
 
 /// An image with its layers, and how many nodes hold each
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images/{digest}", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index of which nodes hold a single image")),
     responses((status = 200, body = ShownImage))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(digest): Path<String>,
-) -> Result<Json<ShownImage>, Problem> {
+pub(crate) async fn show(api: &Api, caller: Viewer, digest: String) -> Result<ShownImage, Problem> {
     let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let visibility = visibility_of(&caller);
     let image = api
         .images
         .with_state(|catalog| find(catalog, visibility, &wanted));
-    Ok(Json(ShownImage::from(image?)))
+    Ok(ShownImage::from(image?))
 }
 
 /// The nodes that hold at least a part of an image
@@ -100,11 +94,11 @@ pub(crate) async fn show(
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index of which nodes hold a single image"), Page),
     responses((status = 200, body = List<ImageHolder>))))]
 pub(crate) async fn nodes(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(digest): Path<String>,
-    Query(page): Query<Page>,
-) -> Result<Json<List<ImageHolder>>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    digest: String,
+    page: Page,
+) -> Result<List<ImageHolder>, Problem> {
     let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let (limit, visibility) = (page.limit()?, visibility_of(&caller));
@@ -125,7 +119,7 @@ pub(crate) async fn nodes(
         .iter()
         .map(|one| describe_holder(one, &image))
         .collect();
-    Ok(Json(List { items, next }))
+    Ok(List { items, next })
 }
 
 /// Finds an image by its digest, or by that of an index, which is what clients show, if nodes hold

@@ -61,7 +61,7 @@ pub(crate) async fn add(
     let connection: &mut AnyConnection = tx;
     let sql = "INSERT INTO audit (at, actor, action, object, detail) VALUES ($1, $2, $3, $4, $5)";
     sqlx::query(sql)
-        .bind(super::now())
+        .bind(crate::time::now())
         .bind(actor.to_owned())
         .bind(action.to_owned())
         .bind(object.to_owned())

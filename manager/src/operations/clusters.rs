@@ -1,30 +1,26 @@
 //! Clusters: groups of hosts with schedulers, seeds and rules of their own.
 
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::response::Response;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::clusters::{ChangedCluster, ClusterSettings, NewCluster, StoredCluster};
 use darner_api::name::Name;
 use darner_api::page::List;
 
 use super::Api;
-use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::{Admin, Viewer};
 use crate::clusters::ClusterError;
 use crate::clusters::passwords::RegistryPasswords;
-use crate::users::credentials::ApiCaller;
 
 /// Clusters; hosts that match no other belong to `default`, which always exists
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters", tag = "cluster", params(Page),
     responses((status = 200, body = List<StoredCluster>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(page): Query<Page>,
-) -> Result<JsonResponse<List<StoredCluster>>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    page: Page,
+) -> Result<List<StoredCluster>, Problem> {
     let found = api
         .clusters
         .list(page.after(), page.rows_to_read()?)
@@ -32,17 +28,17 @@ pub(crate) async fn list(
     let list = List::of(api.shown_to(&caller, found), page.limit()?, |cluster| {
         cluster.name.clone()
     });
-    Ok(JsonResponse(list))
+    Ok(list)
 }
 
 /// Create a cluster: from now on its hosts use only its own schedulers and seeds
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/clusters", tag = "cluster", request_body = NewCluster,
     responses((status = 201, body = StoredCluster))))]
 pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewCluster>,
-) -> Result<Response, Problem> {
+    api: &Api,
+    caller: Admin,
+    new: NewCluster,
+) -> Result<StoredCluster, Problem> {
     let NewCluster {
         name,
         by: _,
@@ -57,8 +53,11 @@ pub(crate) async fn create(
         rules,
     };
     let change = ResourceChange::new(&caller, name);
-    create_cluster(&api, &change, &settings, passwords.into()).await?;
-    respond(&api, &change.name, StatusCode::CREATED).await
+    let outcome = api
+        .clusters
+        .create(change.for_database(), &settings, passwords.into());
+    change.check("cluster", outcome.await?)?;
+    get_or_404(api, &change.name).await
 }
 
 /// A cluster
@@ -66,17 +65,12 @@ pub(crate) async fn create(
     params(("name" = String, Path, description = "The cluster's name")),
     responses((status = 200, body = StoredCluster))))]
 pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-) -> Result<Response, Problem> {
-    let found = get_or_404(&api, &name_in_path(&name)?).await?;
-    let version = found.version;
-    Ok(versioned(
-        StatusCode::OK,
-        api.shown_to(&caller, found),
-        version,
-    ))
+    api: &Api,
+    caller: Viewer,
+    name: String,
+) -> Result<StoredCluster, Problem> {
+    let found = get_or_404(api, &name_in_path(&name)?).await?;
+    Ok(api.shown_to(&caller, found))
 }
 
 /// Change a cluster
@@ -85,10 +79,11 @@ pub(crate) async fn show(
         ("If-Match" = String, Header, description = "The cluster's ETag, or * for any")),
     responses((status = 200, body = StoredCluster))))]
 pub(crate) async fn replace(
-    State(api): State<Api>,
+    api: &Api,
+    _: Admin,
     change: ResourceChange,
-    Json(changed_to): Json<ChangedCluster>,
-) -> Result<Response, Problem> {
+    changed_to: ChangedCluster,
+) -> Result<StoredCluster, Problem> {
     let ChangedCluster {
         name,
         by: _,
@@ -109,8 +104,8 @@ pub(crate) async fn replace(
         members,
         rules,
     };
-    put(&api, &change, &settings, passwords.into()).await?;
-    respond(&api, &change.name, StatusCode::OK).await
+    put(api, &change, &settings, passwords.into()).await?;
+    get_or_404(api, &change.name).await
 }
 
 /// Remove a cluster; its hosts join the next one that they match. `default` stays, without settings
@@ -118,25 +113,9 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The cluster's name"),
         ("If-Match" = Option<String>, Header, description = "The cluster's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    change: ResourceChange,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
     let outcome = api.clusters.remove(change.for_database()).await?;
-    change.check("cluster", outcome)?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-pub(crate) async fn create_cluster(
-    api: &Api,
-    change: &ResourceChange,
-    settings: &ClusterSettings,
-    passwords: RegistryPasswords,
-) -> Result<(), Problem> {
-    let outcome = api
-        .clusters
-        .create(change.for_database(), settings, passwords);
-    change.check("cluster", outcome.await?)
+    change.check("cluster", outcome)
 }
 
 async fn put(
@@ -151,7 +130,7 @@ async fn put(
     change.check("cluster", outcome.await?)
 }
 
-pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
+async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
     let found = api.clusters.get(name).await?;
     found.ok_or_else(|| Problem::no_such("cluster", name.as_str()))
 }
@@ -159,18 +138,13 @@ pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, 
 /// Changes a part of a cluster.
 pub(crate) async fn edit(
     api: &Api,
+    _: Admin,
     change: &ResourceChange,
     edit: impl FnOnce(&mut ClusterSettings) -> Result<RegistryPasswords, Problem>,
 ) -> Result<(), Problem> {
     let mut settings = get_or_404(api, &change.name).await?.settings;
     let passwords = edit(&mut settings)?;
     put(api, change, &settings, passwords).await
-}
-
-async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
-    let found = get_or_404(api, name).await?;
-    let version = found.version;
-    Ok(versioned(status, found, version))
 }
 
 impl From<ClusterError> for Problem {

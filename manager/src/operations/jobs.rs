@@ -1,33 +1,29 @@
 //! Jobs: load images and files onto nodes ahead of time.
 
-use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Json as JsonResponse};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::Response;
 use darner_api::jobs::{JobPhase, JobQuery, JobSummary, ShownJob};
 use darner_api::page::List;
 use darner_api::plan::JobPlan;
 
 use super::Api;
-use super::body::{Json, Query};
 use super::live::LiveState;
 use super::page::{Page, text};
 use super::problem::Problem;
+use super::roles::{Operator, Viewer};
 use crate::jobs::{CreatedJob, IdempotencyKey, JobError, JobFilter, JobRequest, Requester};
 use crate::users::credentials::ApiCaller;
 
-/// The header with a request's idempotency key.
-pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const MAX_KEY: usize = 255;
 
 /// Jobs, latest first
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs", tag = "jobs", params(JobQuery),
     responses((status = 200, body = List<JobSummary>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<JobQuery>,
-) -> Result<JsonResponse<List<JobSummary>>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    query: JobQuery,
+) -> Result<List<JobSummary>, Problem> {
     let filter = JobFilter {
         phase: query.phase,
         by: text("by", query.by.as_ref())?,
@@ -41,7 +37,7 @@ pub(crate) async fn list(
     let list = List::of(api.shown_to(&caller, found), page.limit()?, |job| {
         job.id.clone()
     });
-    Ok(JsonResponse(list))
+    Ok(list)
 }
 
 /// Create a job that loads images and files onto nodes
@@ -51,29 +47,14 @@ pub(crate) async fn list(
     responses((status = 201, body = ShownJob),
         (status = 200, body = ShownJob, description = "the job that the same request has created before"))))]
 pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
-    Json(new): Json<JobPlan>,
-) -> Result<Response, Problem> {
-    let (status, job) = match begin(&api, &caller, &headers, new).await? {
-        CreatedJob::New(job) => (StatusCode::CREATED, job),
-        CreatedJob::Existing(job) => (StatusCode::OK, job),
-    };
-    let location = [(header::LOCATION, format!("/api/v1/jobs/{}", job.id))];
-    Ok((status, location, JsonResponse(ShownJob::from(job))).into_response())
-}
-
-/// Creates a job, or returns the one that the same request has created before.
-pub(crate) async fn begin(
     api: &Api,
-    caller: &ApiCaller,
-    headers: &HeaderMap,
+    caller: Operator,
+    key: Option<HeaderValue>,
     new: JobPlan,
 ) -> Result<CreatedJob, Problem> {
     let wanted = JobRequest::of_single_job(&new);
     let wanted = wanted.map_err(|error| Problem::bad_request(error.to_string()))?;
-    let request = request_key(headers, caller)?;
+    let request = request_key(key, &caller)?;
     let by = Requester {
         actor: &caller.actor(),
         request: request.as_ref(),
@@ -83,8 +64,11 @@ pub(crate) async fn begin(
 }
 
 /// The request's idempotency key, if it has one.
-fn request_key(headers: &HeaderMap, caller: &ApiCaller) -> Result<Option<IdempotencyKey>, Problem> {
-    let Some(given) = headers.get(IDEMPOTENCY_KEY) else {
+fn request_key(
+    given: Option<HeaderValue>,
+    caller: &ApiCaller,
+) -> Result<Option<IdempotencyKey>, Problem> {
+    let Some(given) = given else {
         return Ok(None);
     };
     let key = given.to_str().ok();
@@ -100,14 +84,10 @@ fn request_key(headers: &HeaderMap, caller: &ApiCaller) -> Result<Option<Idempot
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs/{id}", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, body = ShownJob))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<JsonResponse<ShownJob>, Problem> {
+pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<ShownJob, Problem> {
     let job = api.jobs.get(&id).await?;
     let job = job.ok_or_else(|| Problem::no_such("job", &id))?;
-    Ok(JsonResponse(api.shown_to(&caller, job).into()))
+    Ok(api.shown_to(&caller, job).into())
 }
 
 /// The summary of a job, sent again whenever it changes, until the job has ended
@@ -115,12 +95,9 @@ pub(crate) async fn show(
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `job`, each with a Summary, and `end` when it has ended; reconnect if it breaks off"))))]
-pub(crate) async fn events(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<Response, Problem> {
-    let streams = api.streams.clone();
+pub(crate) async fn events(api: &Api, caller: Viewer, id: String) -> Result<Response, Problem> {
+    let streams = &api.streams;
+    let api = api.clone();
     let follow = move || {
         let (api, caller, id) = (api.clone(), caller.clone(), id.clone());
         async move {
@@ -139,26 +116,18 @@ pub(crate) async fn events(
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs/{id}/cancel", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, body = ShownJob))))]
-pub(crate) async fn cancel(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<JsonResponse<ShownJob>, Problem> {
+pub(crate) async fn cancel(api: &Api, caller: Operator, id: String) -> Result<ShownJob, Problem> {
     let job = api.jobs.cancel(&id, &caller.actor()).await?;
-    Ok(JsonResponse(job.into()))
+    Ok(job.into())
 }
 
 /// Retry the failed and cancelled items of a job
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs/{id}/retry", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, body = ShownJob))))]
-pub(crate) async fn retry(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<JsonResponse<ShownJob>, Problem> {
+pub(crate) async fn retry(api: &Api, caller: Operator, id: String) -> Result<ShownJob, Problem> {
     let job = api.jobs.retry(&id, &caller.actor()).await?;
-    Ok(JsonResponse(job.into()))
+    Ok(job.into())
 }
 
 impl From<JobError> for Problem {

@@ -1,71 +1,49 @@
 //! Pins: images and models that nodes should always have.
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::response::Response;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::name::Name;
 use darner_api::page::List;
 use darner_api::pins::{ImagePin, NewPin, PinPlan};
 
 use super::Api;
-use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::{Operator, Viewer};
 use crate::jobs::pins::check_pin;
-use crate::users::credentials::ApiCaller;
 
 /// Pins, each with its state on the nodes of this manager
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins", tag = "jobs", params(Page),
     responses((status = 200, body = List<ImagePin>))))]
-pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(page): Query<Page>,
-) -> Result<JsonResponse<List<ImagePin>>, Problem> {
+pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<ImagePin>, Problem> {
     let found = api.pins.list(page.after()).await?;
-    Ok(JsonResponse(List::of(
+    Ok(List::of(
         api.shown_to(&caller, found),
         page.limit()?,
         |pin| pin.name.clone(),
-    )))
+    ))
 }
 
 /// Create a pin: nodes keep its images, also those that join later, and follow its tags
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/pins", tag = "jobs", request_body = NewPin,
     responses((status = 201, body = ImagePin))))]
-pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewPin>,
-) -> Result<Response, Problem> {
+pub(crate) async fn create(api: &Api, caller: Operator, new: NewPin) -> Result<ImagePin, Problem> {
     let plan = PinPlan {
         job: new.job,
         check_every_seconds: new.check_every_seconds,
     };
     let change = ResourceChange::new(&caller, new.name);
-    check(&api, &change, Some(&plan))?;
+    check(api, &change, Some(&plan))?;
     change.check("pin", api.pins.create(change.for_database(), &plan).await?)?;
-    respond(&api, &change.name, StatusCode::CREATED).await
+    get_or_404(api, &change.name).await
 }
 
 /// A pin with its state on every node of this manager
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The pin's name")),
     responses((status = 200, body = ImagePin))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-) -> Result<Response, Problem> {
-    let found = get_or_404(&api, &name_in_path(&name)?).await?;
-    let version = found.version;
-    Ok(versioned(
-        StatusCode::OK,
-        api.shown_to(&caller, found),
-        version,
-    ))
+pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<ImagePin, Problem> {
+    let found = get_or_404(api, &name_in_path(&name)?).await?;
+    Ok(api.shown_to(&caller, found))
 }
 
 /// Change a pin
@@ -74,13 +52,14 @@ pub(crate) async fn show(
         ("If-Match" = String, Header, description = "The pin's ETag, or * for any")),
     responses((status = 200, body = ImagePin))))]
 pub(crate) async fn replace(
-    State(api): State<Api>,
+    api: &Api,
+    _: Operator,
     change: ResourceChange,
-    Json(plan): Json<PinPlan>,
-) -> Result<Response, Problem> {
-    check(&api, &change, Some(&plan))?;
+    plan: PinPlan,
+) -> Result<ImagePin, Problem> {
+    check(api, &change, Some(&plan))?;
     change.check("pin", api.pins.change(change.for_database(), &plan).await?)?;
-    respond(&api, &change.name, StatusCode::OK).await
+    get_or_404(api, &change.name).await
 }
 
 /// Remove a pin; nodes keep its images until they need the room
@@ -88,13 +67,9 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The pin's name"),
         ("If-Match" = Option<String>, Header, description = "The pin's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    change: ResourceChange,
-) -> Result<StatusCode, Problem> {
-    check(&api, &change, None)?;
-    change.check("pin", api.pins.remove(change.for_database()).await?)?;
-    Ok(StatusCode::NO_CONTENT)
+pub(crate) async fn remove(api: &Api, _: Operator, change: ResourceChange) -> Result<(), Problem> {
+    check(api, &change, None)?;
+    change.check("pin", api.pins.remove(change.for_database()).await?)
 }
 
 fn check(api: &Api, change: &ResourceChange, plan: Option<&PinPlan>) -> Result<(), Problem> {
@@ -110,10 +85,4 @@ fn check(api: &Api, change: &ResourceChange, plan: Option<&PinPlan>) -> Result<(
 async fn get_or_404(api: &Api, name: &Name) -> Result<ImagePin, Problem> {
     let found = api.pins.get(name).await?;
     found.ok_or_else(|| Problem::no_such("pin", name.as_str()))
-}
-
-async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
-    let found = get_or_404(api, name).await?;
-    let version = found.version;
-    Ok(versioned(status, found, version))
 }

@@ -1,8 +1,6 @@
 //! An overview of the cluster, and its registries, from the nodes' counters.
 
-use axum::extract::{Path, State};
 use axum::response::Response;
-use axum::{Extension, Json};
 use darner_api::members::MemberInfo;
 use darner_api::overview::{
     ClusterHealth, FormerNode, OpenRepository, Overview, RunningVersion, ServedBytes,
@@ -13,17 +11,16 @@ use darner_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
 
 use super::Api;
-use super::body::Query;
 use super::health::{NodeCount, problems, unscheduled};
 use super::images::visibility_of;
 use super::live::LiveState;
 use super::members::member_info;
 use super::problem::Problem;
+use super::roles::Viewer;
 use crate::figures::history::{ChartSpan, Point};
-use crate::figures::{CLUSTER_TOTALS, CounterBoard};
+use crate::figures::{CLUSTER_TOTALS, ClusterTraffic, CounterBoard};
 use crate::images::Visibility;
 use crate::membership::MemberKey;
-use crate::users::credentials::ApiCaller;
 
 /// Maximum number of former nodes in the overview.
 const MAX_FORMER_MEMBERS: usize = 100;
@@ -183,22 +180,17 @@ pub(crate) struct NodeCounters {
 /// An overview of the cluster
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview", tag = "cluster",
     responses((status = 200, body = Overview))))]
-pub(crate) async fn overview(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-) -> Json<Overview> {
-    Json(build_overview(&api, visibility_of(&caller)))
+pub(crate) async fn overview(api: &Api, caller: Viewer) -> Result<Overview, Problem> {
+    Ok(build_overview(api, visibility_of(&caller)))
 }
 
 /// An overview of the cluster, sent again whenever it changes
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview/events", tag = "cluster",
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `overview`, each with an Overview; reconnect when it ends"))))]
-pub(crate) async fn events(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-) -> Result<Response, Problem> {
-    let streams = api.streams.clone();
+pub(crate) async fn events(api: &Api, caller: Viewer) -> Result<Response, Problem> {
+    let streams = &api.streams;
+    let api = api.clone();
     let visibility = visibility_of(&caller);
     let follow = move || {
         std::future::ready(Ok(LiveState::json(
@@ -213,19 +205,20 @@ pub(crate) async fn events(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview/past", tag = "cluster", params(PastQuery),
     responses((status = 200, body = Past))))]
 pub(crate) async fn past(
-    State(api): State<Api>,
-    Query(PastQuery { span }): Query<PastQuery>,
-) -> Json<Past> {
+    api: &Api,
+    _: Viewer,
+    PastQuery { span }: PastQuery,
+) -> Result<Past, Problem> {
     let points = api.counters.with_state(|board| board.history(span.into()));
     let items = points.into_iter().map(PastPoint::from).collect();
-    Json(Past { items })
+    Ok(Past { items })
 }
 
 /// Registries with the nodes' counters
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/upstreams", tag = "cluster",
     responses((status = 200, body = UpstreamList))))]
-pub(crate) async fn upstreams(State(api): State<Api>) -> Json<UpstreamList> {
-    Json(UpstreamList {
+pub(crate) async fn upstreams(api: &Api, _: Viewer) -> Result<UpstreamList, Problem> {
+    Ok(UpstreamList {
         items: api.counters.with_state(upstream_infos),
     })
 }
@@ -234,10 +227,7 @@ pub(crate) async fn upstreams(State(api): State<Api>) -> Json<UpstreamList> {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 200, body = NodeDetails))))]
-pub(crate) async fn node(
-    State(api): State<Api>,
-    Path(id): Path<String>,
-) -> Result<Json<NodeDetails>, Problem> {
+pub(crate) async fn node(api: &Api, _: Viewer, id: String) -> Result<NodeDetails, Problem> {
     let absent = || Problem::no_such("node", &id);
     let host: HostId = id.parse().map_err(|_| absent())?;
     let found = api.members.with_state(|membership| {
@@ -251,7 +241,7 @@ pub(crate) async fn node(
             .node(&MemberKey::of(&record.host))
             .map(NodeCounters::from),
     });
-    Ok(Json(node))
+    Ok(node)
 }
 
 fn build_overview(api: &Api, visibility: Visibility) -> Overview {
@@ -272,7 +262,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
         let saving = board.saving();
-        let [store, peer, seed, upstream, upstream_per_second, ..] = board.rates();
+        let rates = board.rates();
         let gone = board.former_members().into_iter().take(MAX_FORMER_MEMBERS);
         let gone = gone.map(|gone| FormerNode {
             id: gone.key.id.to_string(),
@@ -312,8 +302,8 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             upstream_bytes: totals.upstream_bytes(),
             saved_bytes: saving.saved_or_zero(),
             hit_ratio: saving.hit_ratio(),
-            served_per_second: store + peer + seed + upstream,
-            upstream_per_second,
+            served_per_second: ServedBytes::from(rates.served).total(),
+            upstream_per_second: rates.upstream_bytes,
             running: gauges.running,
             held_bytes: gauges.held_bytes,
             shared_bytes: gauges.shared_bytes,
@@ -383,25 +373,12 @@ impl From<PastSpan> for ChartSpan {
 
 impl From<Point<CLUSTER_TOTALS>> for PastPoint {
     fn from((at_ms, totals): Point<CLUSTER_TOTALS>) -> Self {
-        let [
-            store,
-            peer,
-            seed,
-            upstream,
-            upstream_bytes,
-            upstream_requests,
-            _,
-        ] = totals;
+        let totals = ClusterTraffic::from(totals);
         Self {
             at_ms,
-            served_bytes: ServedBytes {
-                store,
-                peer,
-                seed,
-                upstream,
-            },
-            upstream_bytes,
-            upstream_requests,
+            served_bytes: totals.served.into(),
+            upstream_bytes: totals.upstream_bytes,
+            upstream_requests: totals.upstream_requests,
         }
     }
 }

@@ -1,9 +1,6 @@
 //! Removals: images and single contents that every node has to delete, and their progress.
 
-use axum::extract::{Path, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Json};
+use axum::response::Response;
 use darner_api::images::ShownRemoval;
 use darner_api::page::List;
 use darner_proto::digest::Digest;
@@ -11,11 +8,11 @@ use darner_proto::id::TaskId;
 use darner_proto::imports::{ImportSelector, some_names};
 
 use super::Api;
-use super::body::Query;
 use super::images::visibility_of;
 use super::live::LiveState;
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Operator;
 use crate::images::CatalogImageView;
 use crate::removals::{RemovalError, RemovalProgress, RemovalRequest, RequestedRemoval};
 use crate::users::credentials::ApiCaller;
@@ -34,49 +31,13 @@ const MAX_WAITING: usize = 100;
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index to remove all its images")),
     responses((status = 202, body = ShownRemoval))))]
 pub(crate) async fn remove(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(digest): Path<String>,
-) -> Result<Response, Problem> {
-    let removal = begin(&api, &caller, &digest).await?;
-    Ok(accepted(removal))
-}
-
-/// Remove a task's content, a layer or a file, from every node
-///
-/// The content is removed even if an image needs it: it is downloaded again on the next pull.
-/// Running downloads, and content that arrives after this request, stay.
-#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/tasks/{id}", tag = "tasks",
-    params(("id" = String, Path, description = "The task's id: the digest of a layer, or the key of a file")),
-    responses((status = 202, body = ShownRemoval))))]
-pub(crate) async fn remove_content(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<Response, Problem> {
-    let key: TaskId = id.parse().map_err(|_| Problem::no_such("task", &id))?;
-    // The manager does not know every content, so an unknown one is accepted; every node then
-    // reports it as removed.
-    let name = LAYER_OR_FILE.to_owned();
-    let removal = create_removal(&api, &caller, &RemovalRequest { key, name }).await?;
-    Ok(accepted(removal))
-}
-
-fn accepted(removal: ShownRemoval) -> Response {
-    let location = format!("/api/v1/removals/{}", removal.number);
-    let location = [(header::LOCATION, location)];
-    (StatusCode::ACCEPTED, location, Json(removal)).into_response()
-}
-
-/// Starts the removal of an image.
-pub(crate) async fn begin(
     api: &Api,
-    caller: &ApiCaller,
-    digest: &str,
+    caller: Operator,
+    digest: String,
 ) -> Result<ShownRemoval, Problem> {
-    let absent = || Problem::no_such("image", digest);
+    let absent = || Problem::no_such("image", &digest);
     let key: Digest = digest.parse().map_err(|_| absent())?;
-    let visibility = visibility_of(caller);
+    let visibility = visibility_of(&caller);
     let image = api.images.with_state(|catalog| {
         // For images with several platforms, clients show the digest of the index.
         let listed = || catalog.of_index(visibility, &key).into_iter().next();
@@ -95,7 +56,26 @@ pub(crate) async fn begin(
             "this image is imported as {imported}, and may have no other copy; remove an import by its name: darner images rm NAME"
         )));
     }
-    create_removal(api, caller, &RemovalRequest { key, name }).await
+    create_removal(api, &caller, &RemovalRequest { key, name }).await
+}
+
+/// Remove a task's content, a layer or a file, from every node
+///
+/// The content is removed even if an image needs it: it is downloaded again on the next pull.
+/// Running downloads, and content that arrives after this request, stay.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/tasks/{id}", tag = "tasks",
+    params(("id" = String, Path, description = "The task's id: the digest of a layer, or the key of a file")),
+    responses((status = 202, body = ShownRemoval))))]
+pub(crate) async fn remove_content(
+    api: &Api,
+    caller: Operator,
+    id: String,
+) -> Result<ShownRemoval, Problem> {
+    let key: TaskId = id.parse().map_err(|_| Problem::no_such("task", &id))?;
+    // The manager does not know every content, so an unknown one is accepted; every node then
+    // reports it as removed.
+    let name = LAYER_OR_FILE.to_owned();
+    create_removal(api, &caller, &RemovalRequest { key, name }).await
 }
 
 async fn create_removal(
@@ -121,9 +101,10 @@ fn name(image: &CatalogImageView) -> String {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals", tag = "images", params(Page),
     responses((status = 200, body = List<ShownRemoval>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Query(page): Query<Page>,
-) -> Result<Json<List<ShownRemoval>>, Problem> {
+    api: &Api,
+    _: Operator,
+    page: Page,
+) -> Result<List<ShownRemoval>, Problem> {
     let limit = page.limit()?;
     let before = page.after.as_deref().map(str::parse::<u64>).transpose();
     let before =
@@ -132,18 +113,15 @@ pub(crate) async fn list(
     let found = active.filter(|(removal, _)| before.is_none_or(|before| removal.number < before));
     let found = found.map(|(removal, progress)| to_response(&removal, &progress));
     let found = found.take(limit + 1).collect();
-    Ok(Json(List::of(found, limit, |one| one.number.to_string())))
+    Ok(List::of(found, limit, |one| one.number.to_string()))
 }
 
 /// A removal and its progress
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals/{number}", tag = "images",
     params(("number" = String, Path, description = "The removal's number")),
     responses((status = 200, body = ShownRemoval))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Path(number): Path<String>,
-) -> Result<Json<ShownRemoval>, Problem> {
-    find_removal(&api, &number).map(Json)
+pub(crate) async fn show(api: &Api, _: Operator, number: String) -> Result<ShownRemoval, Problem> {
+    find_removal(api, &number)
 }
 
 /// A removal, sent again whenever it changes, until its `nodes` are done
@@ -151,11 +129,9 @@ pub(crate) async fn show(
     params(("number" = String, Path, description = "The removal's number")),
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `removal`, each with a ShownRemoval, and `end` when all nodes are done; reconnect if it breaks off"))))]
-pub(crate) async fn events(
-    State(api): State<Api>,
-    Path(number): Path<String>,
-) -> Result<Response, Problem> {
-    let streams = api.streams.clone();
+pub(crate) async fn events(api: &Api, _: Operator, number: String) -> Result<Response, Problem> {
+    let streams = &api.streams;
+    let api = api.clone();
     let follow = move || {
         let state = find_removal(&api, &number).map(|removal| {
             let mut now = LiveState::json("removal", &removal);

@@ -1,9 +1,7 @@
 //! Imported images. An import decides what a tag means on every node, so only administrators make one.
 
 use axum::body::{Body, to_bytes};
-use axum::extract::State;
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use darner_api::imports::{AdditionQuery, ImportQuery, RecoveryQuery};
 use darner_api::page::List;
 use darner_proto::imports::{
@@ -11,26 +9,22 @@ use darner_proto::imports::{
 };
 
 use super::Api;
-use super::body::Query;
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::{Admin, Operator, Viewer};
 use crate::imports::ImportError;
-use crate::users::credentials::ApiCaller;
 
 /// The imported images, by name
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/imports", tag = "images", params(Page),
     responses((status = 200, body = List<ImportRow>))))]
-pub(crate) async fn list(
-    State(api): State<Api>,
-    Query(page): Query<Page>,
-) -> Result<Json<List<ImportRow>>, Problem> {
+pub(crate) async fn list(api: &Api, _: Viewer, page: Page) -> Result<List<ImportRow>, Problem> {
     let limit = page.limit()?;
     let cursor = |row: &ImportRow| format!("{} {}", row.name, row.digest);
     let mut rows = api.imports.rows();
     rows.retain(|row| Some(cursor(row)) > page.after);
     rows.sort_by_cached_key(cursor);
     rows.truncate(limit + 1);
-    Ok(Json(List::of(rows, limit, cursor)))
+    Ok(List::of(rows, limit, cursor))
 }
 
 /// Give names to content that a mirror has received
@@ -41,11 +35,11 @@ pub(crate) async fn list(
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports", tag = "images", params(AdditionQuery), request_body = NewImports,
     responses((status = 200, body = ChangedImports))))]
 pub(crate) async fn add(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<AdditionQuery>,
+    api: &Api,
+    caller: Admin,
+    query: AdditionQuery,
     body: Body,
-) -> Result<Json<ChangedImports>, Problem> {
+) -> Result<ChangedImports, Problem> {
     let json = to_bytes(body, MAX_REQUEST).await.map_err(|_| {
         let why = format!("the request is longer than {} MiB", MAX_REQUEST >> 20);
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, why)
@@ -56,7 +50,7 @@ pub(crate) async fn add(
         Some(true) => TagChange::Replace,
         Some(false) | None => TagChange::KeepPlatforms,
     };
-    Ok(Json(api.imports.add(images, tags, &caller.actor()).await?))
+    Ok(api.imports.add(images, tags, &caller.actor()).await?)
 }
 
 /// Take back the imports and removals that only nodes know
@@ -65,19 +59,18 @@ pub(crate) async fn add(
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports/recover", tag = "images", params(RecoveryQuery),
     responses((status = 200, body = RecoveredImports))))]
 pub(crate) async fn recover(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<RecoveryQuery>,
-) -> Result<Json<RecoveredImports>, Problem> {
+    api: &Api,
+    caller: Admin,
+    query: RecoveryQuery,
+) -> Result<RecoveredImports, Problem> {
     let with_unverified = query.unverified == Some(true);
     if query.dry_run == Some(true) {
-        return Ok(Json(api.imports.recoverable(with_unverified).0));
+        return Ok(api.imports.recoverable(with_unverified).0);
     }
-    Ok(Json(
-        api.imports
-            .recover(with_unverified, &caller.actor())
-            .await?,
-    ))
+    Ok(api
+        .imports
+        .recover(with_unverified, &caller.actor())
+        .await?)
 }
 
 /// Remove imported images
@@ -86,12 +79,12 @@ pub(crate) async fn recover(
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/imports", tag = "images", params(ImportQuery),
     responses((status = 200, body = ChangedImports))))]
 pub(crate) async fn remove(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(ImportQuery { image }): Query<ImportQuery>,
-) -> Result<Json<ChangedImports>, Problem> {
+    api: &Api,
+    caller: Operator,
+    ImportQuery { image }: ImportQuery,
+) -> Result<ChangedImports, Problem> {
     let selector = image.parse().map_err(ImportError::Invalid)?;
-    Ok(Json(api.imports.remove(&selector, &caller.actor()).await?))
+    Ok(api.imports.remove(&selector, &caller.actor()).await?)
 }
 
 impl From<ImportError> for Problem {

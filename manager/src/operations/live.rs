@@ -18,9 +18,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::problem::Problem;
 
-/// Maximum number of streams. Each takes one of [`super::MAX_CONNECTIONS`] connections; half are
-/// left for other requests.
-const MAX_STREAMS: usize = super::MAX_CONNECTIONS / 2;
+/// Maximum number of streams. Each takes a connection.
+pub(crate) const MAX_STREAMS: usize = 128;
 /// How often the state is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Lifetime of a stream. A client that has lost its access can read on for this long.

@@ -2,9 +2,7 @@
 //!
 //! As with images, viewers see no private names. Sums include private content for every role.
 
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use darner_api::members::NodePresence;
 use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullFilter, PullQuery};
@@ -13,10 +11,10 @@ use darner_api::pulls::views::{DiskView, PullView};
 use darner_service::clock::now_ms;
 
 use super::Api;
-use super::body::Query;
 use super::images::visibility_of;
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Viewer;
 use crate::membership::MemberKey;
 use crate::membership::unheard::summarise;
 use crate::pulls::progress::SizedPull;
@@ -26,19 +24,17 @@ use crate::users::credentials::ApiCaller;
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pulls", tag = "pulls", params(PullQuery),
     responses((status = 200, body = List<PullView>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<PullQuery>,
-) -> Result<Json<List<PullView>>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    query: PullQuery,
+) -> Result<List<PullView>, Problem> {
     let limit = checked_limit(query.limit)?;
     let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
     let found = api
         .pulls
         .list(visibility_of(&caller), &filter, limit + 1)
         .await?;
-    Ok(Json(List::of(found, limit, |pull| {
-        filter.cursor(&pull.record)
-    })))
+    Ok(List::of(found, limit, |pull| filter.cursor(&pull.record)))
 }
 
 /// The pulls that the caller may see, with their layers and sizes.
@@ -64,39 +60,36 @@ pub(crate) async fn sized(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pulls/{id}", tag = "pulls",
     params(("id" = String, Path, description = "The pull's id, as in the node's log")),
     responses((status = 200, body = PullView))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<Json<PullView>, Problem> {
+pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<PullView, Problem> {
     let not_found = || Problem::no_such("record of the pull", &id);
     let wanted = id.parse().map_err(|_| not_found())?;
     let found = api.pulls.get(visibility_of(&caller), wanted).await?;
-    found.map(Json).ok_or_else(not_found)
+    found.ok_or_else(not_found)
 }
 
 /// Pulls that bypassed the mirror, by registry, with the setting that would mirror them
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/bypasses", tag = "pulls", params(PeriodQuery),
     responses((status = 200, body = BypassList))))]
 pub(crate) async fn bypasses(
-    State(api): State<Api>,
-    Query(query): Query<PeriodQuery>,
-) -> Result<Json<BypassList>, Problem> {
+    api: &Api,
+    _: Viewer,
+    query: PeriodQuery,
+) -> Result<BypassList, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
     let mut bypasses = api.pulls.bypasses(period, limit).await?;
-    bypasses.summary += &uncounted_nodes(&api).await?;
-    Ok(Json(bypasses))
+    bypasses.summary += &uncounted_nodes(api).await?;
+    Ok(bypasses)
 }
 
 /// The traffic that was saved in a period, and the images that saved most
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/savings", tag = "pulls", params(PeriodQuery),
     responses((status = 200, body = Savings))))]
 pub(crate) async fn savings(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<PeriodQuery>,
-) -> Result<Json<Savings>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    query: PeriodQuery,
+) -> Result<Savings, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
     let mut savings = api
@@ -104,8 +97,8 @@ pub(crate) async fn savings(
         .savings(visibility_of(&caller), period, limit)
         .await?;
     savings.summary += &api.pulls.bypasses(period, limit).await?.note_for_savings();
-    savings.summary += &uncounted_nodes(&api).await?;
-    Ok(Json(savings))
+    savings.summary += &uncounted_nodes(api).await?;
+    Ok(savings)
 }
 
 /// A sentence on the nodes that sums leave out, if any. Without a seed's reads, everything would look saved.
@@ -129,11 +122,7 @@ async fn uncounted_nodes(api: &Api) -> Result<String, Problem> {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes/{id}/disk", tag = "pulls",
     params(("id" = String, Path, description = "The id of a mirror or seed")),
     responses((status = 200, body = DiskView))))]
-pub(crate) async fn disk(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<Json<DiskView>, Problem> {
+pub(crate) async fn disk(api: &Api, caller: Viewer, id: String) -> Result<DiskView, Problem> {
     let not_found = || {
         let why = format!(
             "no node {id} has reported its disk; check the id, and that the node runs this version"
@@ -142,7 +131,7 @@ pub(crate) async fn disk(
     };
     let node = id.parse().map_err(|_| not_found())?;
     let found = api.pulls.disk(visibility_of(&caller), &node).await?;
-    found.map(Json).ok_or_else(not_found)
+    found.ok_or_else(not_found)
 }
 
 fn checked_limit(limit: Option<usize>) -> Result<usize, Problem> {

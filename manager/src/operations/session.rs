@@ -1,32 +1,36 @@
 //! Logging in and out, and creating the first administrator.
 
-use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Json as JsonResponse};
+use std::net::IpAddr;
+
+use axum::http::StatusCode;
 use darner_api::name::Name;
-use darner_api::users::{LogIn, Me, NewPassword, SetupRequest, StartedSession, UserRole};
+use darner_api::users::{LogIn, Me, NewPassword, SetupRequest, UserRole};
 use darner_service::secret::Secret;
 
 use super::Api;
-use super::access::{self, COOKIE};
-use super::body::Json;
-use super::client_address::ApiClientAddress;
 use super::problem::Problem;
-use crate::users::SESSION;
+use super::roles::Viewer;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
-use crate::users::credentials::{self, ApiCaller, NewSession};
+use crate::users::credentials::{self, NewSession};
+
+/// A new session, and its account.
+#[derive(Debug)]
+pub(crate) struct AccountLogin {
+    pub(crate) session: NewSession,
+    pub(crate) name: Name,
+    pub(crate) role: UserRole,
+}
 
 /// Create the first administrator, with the setup link that the manager printed
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/setup", tag = "people", security(()),
     request_body = SetupRequest,
-    responses((status = 201, body = StartedSession),
+    responses((status = 201, body = darner_api::users::StartedSession),
         (status = 503, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn setup(
-    State(api): State<Api>,
-    visitor: ApiClientAddress,
-    Json(setup): Json<SetupRequest>,
-) -> Result<Response, Problem> {
+    api: &Api,
+    from: IpAddr,
+    setup: SetupRequest,
+) -> Result<AccountLogin, Problem> {
     // The secret is checked before the password, which is expensive to hash.
     let invalid_link = || {
         let why = "the link is wrong, used or expired; restart the manager for a new one while there is no account";
@@ -35,27 +39,31 @@ pub(crate) async fn setup(
     if accounts::any(&api.database).await? {
         return Err(invalid_link());
     }
-    check_attempt(&api, "", visitor)?;
+    check_attempt(api, "", from)?;
     let password = api.passwords.hash(&Secret::new(setup.password)).await?;
     let accepted = credentials::accept(&api.database, &setup.token, &setup.name, &password).await?;
     let session = accepted.ok_or_else(invalid_link)?;
-    succeeded(&api, "", visitor);
+    succeeded(api, "", from);
     tracing::info!(user = %setup.name, "created the first administrator");
-    Ok(session_response(session, &setup.name, UserRole::Admin))
+    Ok(AccountLogin {
+        session,
+        name: setup.name,
+        role: UserRole::Admin,
+    })
 }
 
 /// Log in
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/session", tag = "people", security(()),
     request_body = LogIn,
-    responses((status = 201, body = StartedSession),
+    responses((status = 201, body = darner_api::users::StartedSession),
         (status = 503, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn log_in(
-    State(api): State<Api>,
-    visitor: ApiClientAddress,
-    Json(log_in): Json<LogIn>,
-) -> Result<Response, Problem> {
+    api: &Api,
+    from: IpAddr,
+    log_in: LogIn,
+) -> Result<AccountLogin, Problem> {
     let LogIn { name, password } = log_in;
-    check_attempt(&api, name.as_str(), visitor)?;
+    check_attempt(api, name.as_str(), from)?;
     let found = accounts::with_password(&api.database, &name).await?;
     let (account, stored_hash) = found.unzip();
     let password_matches = api
@@ -64,9 +72,13 @@ pub(crate) async fn log_in(
         .await;
     match account.filter(|_| password_matches) {
         Some(account) => {
-            succeeded(&api, name.as_str(), visitor);
+            succeeded(api, name.as_str(), from);
             let session = credentials::begin(&api.database, &name).await?;
-            Ok(session_response(session, &name, account.role))
+            Ok(AccountLogin {
+                session,
+                name,
+                role: account.role,
+            })
         }
         None => {
             tracing::warn!(user = %name, "a login failed");
@@ -83,25 +95,18 @@ pub(crate) async fn log_in(
 /// Log out
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/session", tag = "people",
     responses((status = 204))))]
-pub(crate) async fn log_out(
-    State(api): State<Api>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
-    if let Some(secret) = access::cookie(&headers) {
+pub(crate) async fn log_out(api: &Api, _: Viewer, secret: Option<String>) -> Result<(), Problem> {
+    if let Some(secret) = &secret {
         credentials::end(&api.database, secret).await?;
     }
-    let expired_cookie = format!("{COOKIE}=; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age=0");
-    Ok(with_cookie(
-        StatusCode::NO_CONTENT.into_response(),
-        &expired_cookie,
-    ))
+    Ok(())
 }
 
 /// The account that is logged in
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/me", tag = "people",
     responses((status = 200, body = Me))))]
-pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> JsonResponse<Me> {
-    JsonResponse(Me {
+pub(crate) async fn me(_: &Api, caller: Viewer) -> Result<Me, Problem> {
+    Ok(Me {
         user: caller.account.to_string(),
         role: caller.role,
     })
@@ -109,20 +114,20 @@ pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> JsonResponse<
 
 /// Change your own password; your sessions end, and a new one begins
 #[cfg_attr(test, utoipa::path(put, path = "/api/v1/me/password", tag = "people", request_body = NewPassword,
-    responses((status = 201, body = StartedSession))))]
+    responses((status = 201, body = darner_api::users::StartedSession))))]
 pub(crate) async fn set_password(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    visitor: ApiClientAddress,
-    Json(NewPassword { current, new }): Json<NewPassword>,
-) -> Result<Response, Problem> {
+    api: &Api,
+    caller: Viewer,
+    from: IpAddr,
+    NewPassword { current, new }: NewPassword,
+) -> Result<AccountLogin, Problem> {
     let name = &caller.account;
     let found = accounts::with_password(&api.database, name).await?;
     let (account, stored_hash) = found.ok_or_else(|| {
         let why = "this account has no password here: it belongs to the identity provider";
         Problem::conflict(why)
     })?;
-    check_attempt(&api, name.as_str(), visitor)?;
+    check_attempt(api, name.as_str(), from)?;
     if !api
         .passwords
         .verify(&Secret::new(current), Some(stored_hash))
@@ -130,7 +135,7 @@ pub(crate) async fn set_password(
     {
         return Err(Problem::forbidden("the current password is wrong"));
     }
-    succeeded(&api, name.as_str(), visitor);
+    succeeded(api, name.as_str(), from);
     let password = Some(api.passwords.hash(&Secret::new(new)).await?);
     let change = AccountChange {
         role: None,
@@ -143,42 +148,16 @@ pub(crate) async fn set_password(
         return Err(Problem::conflict(why));
     }
     let session = credentials::begin(&api.database, name).await?;
-    Ok(session_response(session, name, account.role))
-}
-
-pub(crate) fn session_cookie(session: &NewSession) -> String {
-    let (secret, life) = (session.secret.reveal(), SESSION.as_secs());
-    format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={life}")
-}
-
-fn session_response(session: NewSession, name: &Name, role: UserRole) -> Response {
-    let body = StartedSession {
-        csrf: session.csrf.clone(),
-        user: name.to_string(),
-        role,
-    };
-    let cookie = session_cookie(&session);
-    with_cookie(
-        (StatusCode::CREATED, JsonResponse(body)).into_response(),
-        &cookie,
-    )
-}
-
-fn with_cookie(mut response: Response, cookie: &str) -> Response {
-    if let Ok(mut cookie) = HeaderValue::try_from(cookie) {
-        cookie.set_sensitive(true);
-        response.headers_mut().insert(header::SET_COOKIE, cookie);
-    }
-    response
+    Ok(AccountLogin {
+        session,
+        name: name.clone(),
+        role: account.role,
+    })
 }
 
 /// Counts a login attempt, or refuses it while the client has to wait. Attempts with the setup link
 /// count for the name "".
-fn check_attempt(
-    api: &Api,
-    name: &str,
-    ApiClientAddress(from): ApiClientAddress,
-) -> Result<(), Problem> {
+fn check_attempt(api: &Api, name: &str, from: IpAddr) -> Result<(), Problem> {
     let now = api.started_at.elapsed();
     let mut throttle = api.throttle.lock();
     if let Err(wait) = throttle.check_attempt(now, (name, from)) {
@@ -191,6 +170,6 @@ fn check_attempt(
     Ok(())
 }
 
-fn succeeded(api: &Api, name: &str, ApiClientAddress(from): ApiClientAddress) {
+fn succeeded(api: &Api, name: &str, from: IpAddr) {
     api.throttle.lock().succeeded((name, from));
 }

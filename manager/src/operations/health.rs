@@ -143,7 +143,7 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
     let mut problems = member_problems(&facts);
     api.counters.with_state(|board| {
         // A registry that is down comes before the nodes that cannot connect to it.
-        problems.extend(registry_problems(board, crate::users::now()));
+        problems.extend(registry_problems(board, crate::time::now()));
         problems.extend(reported_problems(board));
     });
     let unconfirmed = some_names(api.imports.lists().differences());

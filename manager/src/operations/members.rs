@@ -2,9 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::{Extension, Json};
 use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery, NodeRole};
 use darner_api::page::List;
 use darner_proto::id::{Host, HostId, Role};
@@ -12,14 +9,13 @@ use darner_proto::shortcoming::Shortcoming;
 use serde::Serialize;
 
 use super::Api;
-use super::body::Query;
 use super::page::{Page, text};
 use super::problem::Problem;
+use super::roles::{Operator, Viewer};
 use crate::clusters::assignment::ClusterSet;
 use crate::database::members::departures;
 use crate::figures::CounterBoard;
 use crate::membership::{MemberKey, MemberRecord};
-use crate::users::credentials::ApiCaller;
 
 /// Maximum number of labels to filter by.
 const MAX_LABELS: usize = 32;
@@ -50,11 +46,12 @@ pub(crate) struct ConfigurationInfo {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes", tag = "cluster", params(NodeQuery),
     responses((status = 200, body = List<MemberInfo>))))]
 pub(crate) async fn nodes(
-    State(api): State<Api>,
-    Query(query): Query<NodeQuery>,
-) -> Result<Json<List<MemberInfo>>, Problem> {
+    api: &Api,
+    _: Viewer,
+    query: NodeQuery,
+) -> Result<List<MemberInfo>, Problem> {
     list(
-        &api,
+        api,
         NodeRole::or_both(query.role),
         query.state,
         &query.into(),
@@ -65,11 +62,7 @@ pub(crate) async fn nodes(
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/nodes/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 204))))]
-pub(crate) async fn remove_node(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn remove_node(api: &Api, caller: Operator, id: String) -> Result<(), Problem> {
     let node: HostId = id.parse().map_err(|_| Problem::no_such("node", &id))?;
     let presence = api.members.with_state(|it| Some(it.node(&node)?.1));
     if presence.ok_or_else(|| Problem::no_such("node", &id))? == NodePresence::Up {
@@ -79,37 +72,39 @@ pub(crate) async fn remove_node(
     }
     departures::audit_removal(&api.database, &node, &caller.actor()).await?;
     api.members.leave(node, "an operator removed it");
-    Ok(StatusCode::NO_CONTENT)
+    Ok(())
 }
 
 /// Seeds: mirrors that read upstream for the others
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/seeds", tag = "cluster", params(MemberQuery),
     responses((status = 200, body = List<MemberInfo>))))]
 pub(crate) async fn seeds(
-    State(api): State<Api>,
-    Query(query): Query<MemberQuery>,
-) -> Result<Json<List<MemberInfo>>, Problem> {
-    list(&api, &[Role::Seed], None, &query)
+    api: &Api,
+    _: Viewer,
+    query: MemberQuery,
+) -> Result<List<MemberInfo>, Problem> {
+    list(api, &[Role::Seed], None, &query)
 }
 
 /// Schedulers
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedulers", tag = "cluster", params(MemberQuery),
     responses((status = 200, body = List<MemberInfo>))))]
 pub(crate) async fn schedulers(
-    State(api): State<Api>,
-    Query(query): Query<MemberQuery>,
-) -> Result<Json<List<MemberInfo>>, Problem> {
-    list(&api, &[Role::Scheduler], None, &query)
+    api: &Api,
+    _: Viewer,
+    query: MemberQuery,
+) -> Result<List<MemberInfo>, Problem> {
+    list(api, &[Role::Scheduler], None, &query)
 }
 
 /// The configuration of members
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/configuration", tag = "cluster",
     responses((status = 200, body = ConfigurationInfo))))]
-pub(crate) async fn configuration(State(api): State<Api>) -> Json<ConfigurationInfo> {
+pub(crate) async fn configuration(api: &Api, _: Viewer) -> Result<ConfigurationInfo, Problem> {
     let reported = api
         .members
         .with_state(|membership| membership.published().clone());
-    Json(ConfigurationInfo {
+    Ok(ConfigurationInfo {
         version: reported.version,
         schedulers: reported.schedulers.len(),
         seeds: reported.seeds.len(),
@@ -122,7 +117,7 @@ fn list(
     roles: &[Role],
     state: Option<NodePresence>,
     query: &MemberQuery,
-) -> Result<Json<List<MemberInfo>>, Problem> {
+) -> Result<List<MemberInfo>, Problem> {
     let page = Page {
         limit: query.limit,
         after: query.after.clone(),
@@ -146,7 +141,7 @@ fn list(
             items.map(|(record, presence)| member_info(record, *presence, &clusters, board));
         items.collect()
     });
-    Ok(Json(List { items, next }))
+    Ok(List { items, next })
 }
 
 type SelectedMembers = Vec<(MemberRecord, NodePresence)>;

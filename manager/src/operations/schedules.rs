@@ -1,9 +1,5 @@
 //! Schedules, which create jobs at certain times.
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::response::Response;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::name::Name;
 use darner_api::page::List;
 use darner_api::plan::JobPlan;
@@ -11,13 +7,12 @@ use darner_api::triggers::{NewSchedule, Schedule};
 use serde::Deserialize;
 
 use super::Api;
-use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::{Operator, Viewer};
 use crate::jobs::JobRequest;
 use crate::jobs::schedules::ScheduleSettings;
-use crate::users::credentials::ApiCaller;
 
 /// The new settings of a schedule.
 #[derive(Deserialize)]
@@ -34,11 +29,7 @@ pub(crate) struct ChangedSchedule {
 /// Schedules
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedules", tag = "jobs", params(Page),
     responses((status = 200, body = List<Schedule>))))]
-pub(crate) async fn list(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(page): Query<Page>,
-) -> Result<JsonResponse<List<Schedule>>, Problem> {
+pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<Schedule>, Problem> {
     let found = api
         .schedules
         .list(page.after(), page.rows_to_read()?)
@@ -46,40 +37,31 @@ pub(crate) async fn list(
     let list = List::of(api.shown_to(&caller, found), page.limit()?, |schedule| {
         schedule.name.clone()
     });
-    Ok(JsonResponse(list))
+    Ok(list)
 }
 
 /// Create a schedule. If no manager runs at the due time, the job is created once afterwards
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/schedules", tag = "jobs", request_body = NewSchedule,
     responses((status = 201, body = Schedule))))]
 pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewSchedule>,
-) -> Result<Response, Problem> {
+    api: &Api,
+    caller: Operator,
+    new: NewSchedule,
+) -> Result<Schedule, Problem> {
     let settings = parse_settings(&new.cron, new.job)?;
     let change = ResourceChange::new(&caller, new.name);
     let outcome = api.schedules.create(change.for_database(), &settings);
     change.check("schedule", outcome.await?)?;
-    respond(&api, &change.name, StatusCode::CREATED).await
+    get_or_404(api, &change.name).await
 }
 
 /// A schedule and its last result
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedules/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The schedule's name")),
     responses((status = 200, body = Schedule))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(name): Path<String>,
-) -> Result<Response, Problem> {
-    let found = get_or_404(&api, &name_in_path(&name)?).await?;
-    let version = found.version;
-    Ok(versioned(
-        StatusCode::OK,
-        api.shown_to(&caller, found),
-        version,
-    ))
+pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Schedule, Problem> {
+    let found = get_or_404(api, &name_in_path(&name)?).await?;
+    Ok(api.shown_to(&caller, found))
 }
 
 /// Change a schedule
@@ -88,14 +70,15 @@ pub(crate) async fn show(
         ("If-Match" = String, Header, description = "The schedule's ETag, or * for any")),
     responses((status = 200, body = Schedule))))]
 pub(crate) async fn replace(
-    State(api): State<Api>,
+    api: &Api,
+    _: Operator,
     change: ResourceChange,
-    Json(wanted): Json<ChangedSchedule>,
-) -> Result<Response, Problem> {
+    wanted: ChangedSchedule,
+) -> Result<Schedule, Problem> {
     let settings = parse_settings(&wanted.cron, wanted.job)?;
     let outcome = api.schedules.change(change.for_database(), &settings);
     change.check("schedule", outcome.await?)?;
-    respond(&api, &change.name, StatusCode::OK).await
+    get_or_404(api, &change.name).await
 }
 
 /// Remove a schedule; its jobs stay
@@ -103,24 +86,14 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The schedule's name"),
         ("If-Match" = Option<String>, Header, description = "The schedule's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    change: ResourceChange,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn remove(api: &Api, _: Operator, change: ResourceChange) -> Result<(), Problem> {
     let outcome = api.schedules.remove(change.for_database()).await?;
-    change.check("schedule", outcome)?;
-    Ok(StatusCode::NO_CONTENT)
+    change.check("schedule", outcome)
 }
 
 async fn get_or_404(api: &Api, name: &Name) -> Result<Schedule, Problem> {
     let found = api.schedules.get(name).await?;
     found.ok_or_else(|| Problem::no_such("schedule", name.as_str()))
-}
-
-async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
-    let found = get_or_404(api, name).await?;
-    let version = found.version;
-    Ok(versioned(status, found, version))
 }
 
 fn parse_settings(cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {

@@ -6,8 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::extract::State;
-use axum::{Extension, Json};
 use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutState, RolloutTag};
 use darner_api::members::{MemberQuery, NodeRole};
 use darner_api::pulls::views::{PullView, count_text};
@@ -19,11 +17,11 @@ use darner_service::clock::now_ms;
 use tokio::time::{Instant, sleep};
 
 use super::Api;
-use super::access::RESPONSE_TIMEOUT;
-use super::body::Query;
+use super::RESPONSE_TIMEOUT;
 use super::images::visibility_of;
 use super::members;
 use super::problem::Problem;
+use super::roles::Viewer;
 use crate::images::Visibility;
 use crate::images::rollout::{RolloutTarget, parse_name};
 use crate::jobs::tag_checks::TagMeaning;
@@ -37,20 +35,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/rollout", tag = "images", params(RolloutQuery),
     responses((status = 200, body = ImageRollout))))]
 pub(crate) async fn show(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Query(query): Query<RolloutQuery>,
-) -> Result<Json<ImageRollout>, Problem> {
+    api: &Api,
+    caller: Viewer,
+    query: RolloutQuery,
+) -> Result<ImageRollout, Problem> {
     let deadline = Instant::now() + MAX_WAIT;
-    let meaning = check_tag(&api, &caller, &query.image).await?;
+    let meaning = check_tag(api, &caller, &query.image).await?;
     let visibility = visibility_of(&caller);
-    let repository = parse(&api, visibility, &query.image)?.repository;
+    let repository = parse(api, visibility, &query.image)?.repository;
     loop {
-        let rollout = answer(&api, &caller, query.clone(), meaning.clone()).await?;
-        let is_early = may_know_of(&api, visibility, &repository)
+        let rollout = answer(api, &caller, query.clone(), meaning.clone()).await?;
+        let is_early = may_know_of(api, visibility, &repository)
             && lacks_reports(&rollout, &api.jobs.just_preheated(&repository));
         if !is_early || Instant::now() >= deadline {
-            return Ok(Json(rollout));
+            return Ok(rollout);
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -2,47 +2,39 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::members::{JOIN_TOKEN_SECONDS, JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use darner_api::page::List;
 use darner_proto::id::{HostId, Role};
 use serde::Serialize;
 
 use super::Api;
-use super::body::{Json, Query};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Admin;
 use crate::authority::state::{AuthorityRefusal, JoinTokenSummary, MAX_USES};
 use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
-use crate::users::credentials::ApiCaller;
 
 /// Join tokens that have not expired
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/join-tokens", tag = "cluster", params(Page),
     responses((status = 200, body = List<JoinTokenInfo>))))]
-pub(crate) async fn list(
-    State(api): State<Api>,
-    Query(page): Query<Page>,
-) -> Result<JsonResponse<List<JoinTokenInfo>>, Problem> {
-    let tokens = authority(&api)?.tokens().await?;
+pub(crate) async fn list(api: &Api, _: Admin, page: Page) -> Result<List<JoinTokenInfo>, Problem> {
+    let tokens = authority(api)?.tokens().await?;
     let limit = page.limit()?;
     let after = page.after().to_owned();
     let tokens = tokens.into_iter().filter(|token| token.number > after);
     let found: Vec<_> = tokens.take(limit + 1).map(JoinTokenInfo::from).collect();
-    Ok(JsonResponse(List::of(found, limit, |token| {
-        token.id.clone()
-    })))
+    Ok(List::of(found, limit, |token| token.id.clone()))
 }
 
 /// Create a join token
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/join-tokens", tag = "cluster", request_body = NewJoinToken,
     responses((status = 201, body = MadeJoinToken))))]
 pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewJoinToken>,
-) -> Result<(StatusCode, JsonResponse<MadeJoinToken>), Problem> {
+    api: &Api,
+    caller: Admin,
+    new: NewJoinToken,
+) -> Result<MadeJoinToken, Problem> {
     if !(1..=MAX_USES).contains(&new.uses) {
         return Err(Problem::bad_request(format!(
             "uses: is not 1 to {MAX_USES}"
@@ -56,8 +48,8 @@ pub(crate) async fn create(
     }
     let role = Role::from(new.role);
     let actor = caller.actor();
-    let expires = crate::users::now().unsigned_abs() / 1000 + lifetime.as_secs();
-    let created = authority(&api)?.create_token_until(role, Some(new.uses), expires, &actor);
+    let expires = crate::time::now().unsigned_abs() / 1000 + lifetime.as_secs();
+    let created = authority(api)?.create_token_until(role, Some(new.uses), expires, &actor);
     let token = created.await?;
     let created = MadeJoinToken {
         info: JoinTokenInfo {
@@ -71,20 +63,16 @@ pub(crate) async fn create(
         command: api.join_address.command(&token.reveal()),
         warning: api.join_address.warning().map(str::to_owned),
     };
-    Ok((StatusCode::CREATED, JsonResponse(created)))
+    Ok(created)
 }
 
 /// Revoke a join token; processes that have joined with it stay
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/join-tokens/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The token's id")),
     responses((status = 204))))]
-pub(crate) async fn revoke(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<StatusCode, Problem> {
-    if authority(&api)?.remove_token(&id, &caller.actor()).await? {
-        Ok(StatusCode::NO_CONTENT)
+pub(crate) async fn revoke(api: &Api, caller: Admin, id: String) -> Result<(), Problem> {
+    if authority(api)?.remove_token(&id, &caller.actor()).await? {
+        Ok(())
     } else {
         Err(Problem::no_such("join token", &id))
     }
@@ -108,14 +96,14 @@ pub(crate) struct RevokedNode {
     responses((status = 200, body = RevokedNode),
         (status = 404, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json", description = "no process of this id has ever joined"))))]
 pub(crate) async fn revoke_node(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Path(id): Path<String>,
-) -> Result<JsonResponse<RevokedNode>, Problem> {
+    api: &Api,
+    caller: Admin,
+    id: String,
+) -> Result<RevokedNode, Problem> {
     let node: HostId = id.parse().map_err(|_| Problem::no_such("node", &id))?;
-    let revoked = authority(&api)?.revoke(&node, &caller.actor()).await?;
+    let revoked = authority(api)?.revoke(&node, &caller.actor()).await?;
     let known = revoked == RevokeOutcome::Known;
-    Ok(JsonResponse(RevokedNode { id, known }))
+    Ok(RevokedNode { id, known })
 }
 
 fn authority(api: &Api) -> Result<&Authority, Problem> {

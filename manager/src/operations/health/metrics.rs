@@ -8,8 +8,8 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::api::Api;
 use crate::images::Visibility;
+use crate::operations::Api;
 
 const MAX_SUBJECTS: usize = 100;
 

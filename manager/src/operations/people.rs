@@ -1,43 +1,35 @@
 //! Accounts.
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::response::Response;
-use axum::{Extension, Json as JsonResponse};
 use darner_api::name::Name;
 use darner_api::page::List;
 use darner_api::users::{Account, ChangedUser, NewUser, UserQuery};
 use darner_service::secret::Secret;
 
 use super::Api;
-use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path, stale};
 use super::page::Page;
 use super::problem::Problem;
+use super::roles::Admin;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
-use crate::users::credentials::ApiCaller;
 
 /// Accounts
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/users", tag = "people", params(UserQuery),
     responses((status = 200, body = List<Account>))))]
 pub(crate) async fn list(
-    State(api): State<Api>,
-    Query(UserQuery { limit, after, role }): Query<UserQuery>,
-) -> Result<JsonResponse<List<Account>>, Problem> {
+    api: &Api,
+    _: Admin,
+    UserQuery { limit, after, role }: UserQuery,
+) -> Result<List<Account>, Problem> {
     let page = Page { limit, after };
     let found = accounts::list(&api.database, role, page.after(), page.rows_to_read()?).await?;
     let list = List::of(found, page.limit()?, |account| account.name.clone());
-    Ok(JsonResponse(list))
+    Ok(list)
 }
 
 /// Create an account
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/users", tag = "people", request_body = NewUser,
     responses((status = 201, body = Account), (status = 409, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
-pub(crate) async fn create(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    Json(new): Json<NewUser>,
-) -> Result<Response, Problem> {
+pub(crate) async fn create(api: &Api, caller: Admin, new: NewUser) -> Result<Account, Problem> {
     let password = api.passwords.hash(&Secret::new(new.password)).await?;
     let created = accounts::create(
         &api.database,
@@ -54,18 +46,15 @@ pub(crate) async fn create(
         }
         created => created?,
     }
-    respond(&api, &new.name, StatusCode::CREATED).await
+    get_or_404(api, &new.name).await
 }
 
 /// An account
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/users/{name}", tag = "people",
     params(("name" = String, Path, description = "The account")),
     responses((status = 200, body = Account))))]
-pub(crate) async fn show(
-    State(api): State<Api>,
-    Path(name): Path<String>,
-) -> Result<Response, Problem> {
-    respond(&api, &name_in_path(&name)?, StatusCode::OK).await
+pub(crate) async fn show(api: &Api, _: Admin, name: String) -> Result<Account, Problem> {
+    get_or_404(api, &name_in_path(&name)?).await
 }
 
 /// Change an account; its sessions end
@@ -74,10 +63,11 @@ pub(crate) async fn show(
         ("If-Match" = String, Header, description = "The account's ETag, or * for any")),
     responses((status = 200, body = Account))))]
 pub(crate) async fn change(
-    State(api): State<Api>,
+    api: &Api,
+    _: Admin,
     change: ResourceChange,
-    Json(wanted): Json<ChangedUser>,
-) -> Result<Response, Problem> {
+    wanted: ChangedUser,
+) -> Result<Account, Problem> {
     let password = match wanted.password {
         Some(password) => Some(api.passwords.hash(&Secret::new(password)).await?),
         None => None,
@@ -93,7 +83,7 @@ pub(crate) async fn change(
     };
     let changed = accounts::change(&api.database, &actor, &name, expected, change).await?;
     check_account_outcome(changed, &name)?;
-    respond(&api, &name, StatusCode::OK).await
+    get_or_404(api, &name).await
 }
 
 /// Remove an account, with its tokens and sessions
@@ -101,29 +91,19 @@ pub(crate) async fn change(
     params(("name" = String, Path, description = "The account"),
         ("If-Match" = Option<String>, Header, description = "The account's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    change: ResourceChange,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
     let ResourceChange {
         actor,
         name,
         expected,
     } = change;
     let removed = accounts::remove(&api.database, &actor, &name, expected).await?;
-    check_account_outcome(removed, &name)?;
-    Ok(StatusCode::NO_CONTENT)
+    check_account_outcome(removed, &name)
 }
 
-pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<Account, Problem> {
+async fn get_or_404(api: &Api, name: &Name) -> Result<Account, Problem> {
     let found = accounts::get(&api.database, name).await?;
     found.ok_or_else(|| Problem::no_such("user", name.as_str()))
-}
-
-async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
-    let account = get_or_404(api, name).await?;
-    let version = account.version;
-    Ok(versioned(status, account, version))
 }
 
 fn check_account_outcome(changed: AccountOutcome, name: &Name) -> Result<(), Problem> {

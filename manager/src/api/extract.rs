@@ -1,0 +1,124 @@
+//! Extracts the arguments of operations from requests, with problem documents as errors.
+
+use axum::extract::rejection::{JsonRejection, QueryRejection};
+use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use url::form_urlencoded;
+
+use super::{MAX_BODY, access};
+use crate::operations::named::ResourceChange;
+use crate::operations::problem::Problem;
+use crate::operations::roles::Authorized;
+
+#[derive(Debug)]
+pub(crate) struct Json<T>(pub(crate) T);
+
+#[derive(Debug)]
+pub(crate) struct Query<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+        // Only objects: serde would also accept a list as the fields in order.
+        let read = axum::Json::<Map<String, Value>>::from_request(request, state).await;
+        let refused = |refused: JsonRejection| {
+            if refused.status() == StatusCode::PAYLOAD_TOO_LARGE {
+                let why = format!("the request is longer than {} KiB", MAX_BODY >> 10);
+                return Problem::new(refused.status(), why);
+            }
+            let status = match refused.status() {
+                // Valid JSON with wrong fields is a bad request too.
+                StatusCode::UNPROCESSABLE_ENTITY => StatusCode::BAD_REQUEST,
+                other => other,
+            };
+            Problem::new(status, refused.body_text())
+        };
+        let axum::Json(fields) = read.map_err(refused)?;
+        let parsed = serde_path_to_error::deserialize(Value::Object(fields));
+        parsed
+            .map(Self)
+            .map_err(|error| Problem::bad_request(error.to_string()))
+    }
+}
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let query = parts.uri.query().unwrap_or_default();
+        // PostgreSQL cannot store NUL in text.
+        let with_nul =
+            form_urlencoded::parse(query.as_bytes()).find(|(_, value)| value.contains('\0'));
+        if let Some((name, _)) = with_nul {
+            return Err(Problem::bad_request(format!("{name}: has a NUL in it")));
+        }
+        let read = axum::extract::Query::from_request_parts(parts, state).await;
+        let refused = |refused: QueryRejection| Problem::bad_request(refused.body_text());
+        read.map(|axum::extract::Query(read)| Self(read))
+            .map_err(refused)
+    }
+}
+
+impl<S: Sync, const ROLE: usize> FromRequestParts<S> for Authorized<ROLE> {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        Self::new(parts.extensions.get().ok_or_else(Problem::unauthorized)?)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SessionCookie(pub(crate) Option<String>);
+
+impl<S: Sync> FromRequestParts<S> for SessionCookie {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        Ok(Self(
+            access::cookie(&parts.headers, access::COOKIE).map(str::to_owned),
+        ))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct IdempotencyHeader(pub(super) Option<HeaderValue>);
+
+impl<S: Sync> FromRequestParts<S> for IdempotencyHeader {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        Ok(Self(parts.headers.get("idempotency-key").cloned()))
+    }
+}
+
+/// Takes the name from the path and the version from `If-Match`, which only `DELETE` may leave out.
+impl<S: Send + Sync> FromRequestParts<S> for ResourceChange {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let name = Path::<String>::from_request_parts(parts, state).await;
+        let Path(name) = name.map_err(|refused| Problem::bad_request(refused.body_text()))?;
+        let caller = parts.extensions.get().ok_or_else(Problem::unauthorized)?;
+        let tag = parts.headers.get(header::IF_MATCH);
+        let change = Self::in_path(caller, &name, tag.and_then(version))?;
+        if tag.is_none() && parts.method != Method::DELETE {
+            let why = "If-Match: is missing; give the ETag of what is to be changed, or *";
+            return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, why));
+        }
+        Ok(change)
+    }
+}
+
+/// The version in `If-Match`; `None` for any (`*`).
+fn version(tag: &HeaderValue) -> Option<i64> {
+    let version = tag.to_str().ok().and_then(|text| {
+        let version = text.strip_prefix('"')?.strip_suffix('"')?;
+        version.parse().ok()
+    });
+    // An ETag that is not ours matches no version.
+    (tag != "*").then(|| version.unwrap_or(-1))
+}

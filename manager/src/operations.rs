@@ -1,0 +1,171 @@
+//! What people and programs can do with the manager. The routes of `api` and the pages of `console` both call these
+//! functions.
+//!
+//! An operation takes the [`Api`], its caller and its arguments, and returns a value or a [`problem::Problem`]. The caller's
+//! type states the role that the operation needs ([`roles`]). Its doc comment and its `utoipa` attribute are its entry in the
+//! OpenAPI description.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use darner_service::shutdown::ProcessShutdown;
+use parking_lot::Mutex;
+
+use crate::authority::Authority;
+use crate::authority::join_address::JoinAddress;
+use crate::clusters::Clusters;
+use crate::database::ManagerDatabase;
+use crate::figures::NodeCounterTracker;
+use crate::hooks::Hooks;
+use crate::images::ImageCatalogHandle;
+use crate::imports::Imports;
+use crate::jobs::Jobs;
+use crate::jobs::pins::Pins;
+use crate::jobs::schedules::Schedules;
+use crate::members::Members;
+use crate::oidc::OidcLogin;
+use crate::pulls::PullHistory;
+use crate::removals::Removals;
+use crate::sites::ReportedSites;
+use crate::swarms::SwarmsCache;
+use crate::users::password::PasswordHasher;
+use crate::users::throttle::Throttle;
+
+pub(crate) mod clusters;
+pub(crate) mod concealed;
+pub(crate) mod health;
+pub(crate) mod images;
+pub(crate) mod imports;
+pub(crate) mod jobs;
+pub(crate) mod join;
+pub(crate) mod live;
+pub(crate) mod log;
+pub(crate) mod members;
+pub(crate) mod named;
+pub(crate) mod overview;
+pub(crate) mod page;
+pub(crate) mod people;
+pub(crate) mod pins;
+pub(crate) mod problem;
+pub(crate) mod pulls;
+pub(crate) mod removals;
+pub(crate) mod roles;
+pub(crate) mod rollout;
+pub(crate) mod schedules;
+pub(crate) mod session;
+pub(crate) mod sites;
+pub(crate) mod tasks;
+pub(crate) mod tokens;
+pub(crate) mod webhooks;
+
+use live::EventStreams;
+
+/// Timeout until the response begins. The database's timeouts are shorter.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The state of all operations.
+#[derive(Debug, Clone)]
+pub(crate) struct Api {
+    pub(crate) members: Members,
+    /// The clusters that members are divided into.
+    pub(crate) clusters: Clusters,
+    /// Jobs that load content ahead of time.
+    pub(crate) jobs: Jobs,
+    /// Schedules that create jobs.
+    pub(crate) schedules: Schedules,
+    pub(crate) pins: Pins,
+    /// Webhooks that create jobs.
+    pub(crate) hooks: Hooks,
+    pub(crate) counters: NodeCounterTracker,
+    pub(crate) images: ImageCatalogHandle,
+    pub(crate) imports: Imports,
+    pub(crate) pulls: PullHistory,
+    pub(crate) sites: ReportedSites,
+    pub(crate) removals: Removals,
+    /// Running downloads between nodes.
+    pub(crate) swarms: SwarmsCache,
+    /// The certificate authority; `None` in plain-text clusters.
+    pub(crate) authority: Option<Authority>,
+    /// The database, for accounts, tokens and the audit log.
+    pub(crate) database: ManagerDatabase,
+    pub(crate) passwords: PasswordHasher,
+    /// Login with an identity provider, if configured.
+    pub(crate) oidc: Option<OidcLogin>,
+    pub(crate) join_address: JoinAddress,
+    /// Whether the database ends with this pod.
+    pub(crate) is_temporary: bool,
+    throttle: Arc<Mutex<Throttle>>,
+    started_at: Instant,
+    pub(crate) streams: EventStreams,
+    pub(crate) shutdown: ProcessShutdown,
+}
+
+/// The parts that an [`Api`] is made of.
+#[derive(Debug)]
+pub(crate) struct ApiParts {
+    pub(crate) members: Members,
+    /// The clusters that members are divided into.
+    pub(crate) clusters: Clusters,
+    /// Jobs that load content ahead of time.
+    pub(crate) jobs: Jobs,
+    pub(crate) pins: Pins,
+    /// Webhooks that create jobs.
+    pub(crate) hooks: Hooks,
+    pub(crate) counters: NodeCounterTracker,
+    pub(crate) images: ImageCatalogHandle,
+    pub(crate) removals: Removals,
+    /// Running downloads between nodes.
+    pub(crate) swarms: SwarmsCache,
+    /// The certificate authority; `None` in plain-text clusters.
+    pub(crate) authority: Option<Authority>,
+    /// The database, for accounts, tokens and the audit log.
+    pub(crate) database: ManagerDatabase,
+    pub(crate) passwords: PasswordHasher,
+    /// Login with an identity provider, if configured.
+    pub(crate) oidc: Option<OidcLogin>,
+}
+
+impl Api {
+    pub(crate) fn new(parts: ApiParts, shutdown: ProcessShutdown) -> Self {
+        let ApiParts {
+            members,
+            clusters,
+            jobs,
+            pins,
+            hooks,
+            counters,
+            images,
+            removals,
+            swarms,
+            authority,
+            database,
+            passwords,
+            oidc,
+        } = parts;
+        Self {
+            imports: Imports::new(database.clone(), members.clone()),
+            members,
+            clusters,
+            pulls: PullHistory::new(database.clone()),
+            sites: ReportedSites::default(),
+            schedules: Schedules::new(database.clone(), jobs.clone()),
+            jobs,
+            pins,
+            hooks,
+            counters,
+            images,
+            removals,
+            swarms,
+            authority,
+            database,
+            passwords,
+            oidc,
+            join_address: JoinAddress::default(),
+            is_temporary: false,
+            throttle: Arc::default(),
+            started_at: Instant::now(),
+            streams: EventStreams::new(shutdown.clone()),
+            shutdown,
+        }
+    }
+}
