@@ -84,8 +84,10 @@ async fn read(fixture: &ApiFixture, role: UserRole, uri: &str, accept: &str) -> 
 async fn viewers_read_no_private_name_at_any_route_or_page() {
     let (fixture, job) = fixture().await;
     let paths = routes().into_iter().map(|route| route.path);
+    let pages =
+        crate::console::pages().filter_map(|(method, path)| (method == "GET").then_some(path));
     let mut telling = BTreeSet::new();
-    for path in paths.chain(crate::console::pages().map(|(_, path)| path)) {
+    for path in BTreeSet::from_iter(paths.chain(pages)) {
         let id = if path.contains("/jobs/") { &job } else { "one" };
         let uri = path.replace("{id}", id).replace("{name}", "one");
         let uri = uri.replace("{digest}", &digest("open").to_string());
