@@ -140,7 +140,7 @@ def main():
     parser.add_argument("archive", type=Path, help="the OCI archive to write")
     parser.add_argument("name", help="what the image is called when it is imported")
     parser.add_argument("programs", nargs="+", help="ARCHITECTURE=PROGRAM")
-    parser.add_argument("--authorities", type=Path, required=True, help="certificate authorities to trust (PEM)")
+    parser.add_argument("--authorities", type=Path, required=True, help="CA certificates to trust (PEM)")
     parser.add_argument("--licences", type=Path, help="a directory of licence notices to include")
     parser.add_argument("--label", action="append", default=[], help="KEY=VALUE")
     arguments = parser.parse_args()

@@ -97,7 +97,7 @@ pub(crate) enum ClusterCommand {
     /// List the images on nodes, and remove them
     #[command(hide = true)]
     Image(ApiCommand<images::SingularImageCommand>),
-    /// Bring images from a disk into the cluster, so that nodes need no registry
+    /// Import images from a disk, for air-gapped clusters
     Import(ApiCommand<import::ImportArgs>),
     /// Show which nodes have an image, are pulling it, and lack it
     Rollout(ApiCommand<rollout::RolloutArgs>),
@@ -112,18 +112,18 @@ pub(crate) enum ClusterCommand {
     Tasks(ApiCommand<tasks::TasksCommand>),
     /// Show the running tasks, and keep updating
     Top(ApiCommand<tasks::TopArgs>),
-    /// Start a job that loads images and files onto nodes ahead of their pulls
+    /// Pre-pull images, models and files onto nodes
     Preheat(ApiCommand<jobs::PreheatArgs>),
-    /// Show, cancel and retry jobs
+    /// Show, cancel and retry pre-pull jobs
     #[command(visible_alias = "jobs")]
     Job(ApiCommandGroup<jobs::JobSubcommand>),
     /// Keep images and models on nodes, also on those that join later
     #[command(alias = "pins")]
     Pin(ApiCommandGroup<pins::PinSubcommand>),
-    /// Start jobs on a cron schedule
+    /// Pre-pull images on a cron schedule
     #[command(alias = "schedules")]
     Schedule(ApiCommandGroup<triggers::ScheduleSubcommand>),
-    /// Start jobs when a registry reports a push
+    /// Pre-pull images when a registry reports a push
     #[command(alias = "webhooks")]
     Webhook(ApiCommandGroup<triggers::WebhookSubcommand>),
     /// Divide nodes into clusters, and set rules for them

@@ -32,7 +32,7 @@ enum ConfigSubcommand {
 
 /// Check the settings of a command
 ///
-/// Reads the settings file, the DARNER_ variables and the flags as that command does, and every file that it reads at
+/// Reads the config file, the DARNER_ variables and the flags as that command does, and every file that it reads at
 /// its start: certificates, keys, tokens, and the data directory. Run it on the command's host, as the user that the
 /// command runs as. It starts and changes nothing, and reports all faults at once, with exit status 2.
 /// Without faults it prints each given setting as it was understood. An ambiguous value, a wrong credentials_file or

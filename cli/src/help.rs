@@ -18,7 +18,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     (
-        "Load images ahead of time",
+        "Pre-pull and import images",
         &["preheat", "job", "pin", "schedule", "webhook", "import"],
     ),
     (

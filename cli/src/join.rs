@@ -1,4 +1,4 @@
-//! `darner join`: runs the role of a join token, without a settings file. The certificate stays in the data directory, so
+//! `darner join`: runs the role of a join token, without a config file. The certificate stays in the data directory, so
 //! the same command starts the process again after the token has expired.
 
 use std::io::{self, Write as _};

@@ -56,7 +56,7 @@ static VERSION: LazyLock<String> = LazyLock::new(darner_service::version::full);
     arg_required_else_help = true,
     subcommand_required = true,
     after_help = "To start: `darner up` runs a mirror, and `sudo darner setup` makes container runtimes use it.\n\
-                  Nouns have both numbers, and the verbs list, show and rm: `darner nodes`, `darner node show ID`.\n\
+                  Nouns are singular or plural, and take list, show and rm: `darner nodes`, `darner node show ID`.\n\
                   For the options of a command: `darner help COMMAND`.\n\n\
                   Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, \
                   4 not reachable, 5 denied, 6 something would change, 130 interrupted."
@@ -119,7 +119,7 @@ enum DarnerCommand {
     Api(cluster::ClusterCommand),
     /// Check settings without starting anything
     Config(config::ConfigCommand),
-    /// Print the version of this program
+    /// Print the version of this binary
     Version,
     /// Print the tab completion script for a shell
     Completion(completion::CompletionArgs),

@@ -45,7 +45,7 @@ enum ManagerSubcommand {
     Token(authority::ManagerTokenSubcommand),
     /// Revoke a node's certificates; every process refuses them within a minute
     Revoke(authority::Revoke),
-    /// Replace the certificate authority; certificates of the old one stay valid until they expire
+    /// Replace the cluster's CA; certificates of the old one stay valid until they expire
     RotateAuthority(authority::Rotate),
 }
 

@@ -50,10 +50,10 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A listener's name and address.
 pub(crate) type NamedListenAddress = (&'static str, SocketAddr);
 
-// Flags of every role. They win over variables, which win over the settings file.
+// Flags of every role. They win over variables, which win over the config file.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RoleArgs {
-    /// Settings file (TOML)
+    /// Config file (TOML)
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Where all state is kept [default: ~/.local/state/darner; /var/lib/darner for a role that root

@@ -43,12 +43,12 @@ pub(crate) struct SetupArgs {
     /// URL of the mirror
     #[arg(long, value_name = "URL", default_value = crate::mirror_connection::LOCAL_MIRROR, value_parser = mirror_url)]
     mirror: String,
-    /// Use TLS between the runtimes and the mirror, and trust only the mirror's own authority: for
+    /// Use TLS between the runtimes and the mirror, and trust only the mirror's own CA: for
     /// hosts where an untrusted program could take over the mirror's port. Needs `[registry] tls =
     /// true` in the mirror's settings
     #[arg(long)]
     tls: bool,
-    /// The certificate authority of the mirror [default:
+    /// The CA certificate of the mirror [default:
     /// /var/lib/darner/registry-tls/authority.pem]
     #[arg(long, value_name = "FILE", requires = "tls")]
     ca: Option<PathBuf>,

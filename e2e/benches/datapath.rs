@@ -67,7 +67,7 @@ const REQUEST: u64 = 64 * MIB;
 /// The duration of each manifest load test.
 const MANIFEST_LOAD_TIME: Duration = Duration::from_secs(3);
 /// CPU use during a pull: near 100 %, the machine is the bottleneck.
-const BUSY: &str = "% of all processors busy";
+const BUSY: &str = "% of all CPUs busy";
 /// CPU time of the server and the clients together.
 const TOTAL_CPU: &str = "CPU s/GiB of server and clients";
 /// The number of blobs that are pulled cold, once each.

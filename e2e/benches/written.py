@@ -66,7 +66,7 @@ def main() -> None:
         layer.writelines(os.urandom(1_000_000) for _ in range(MEGABYTES))
     rig.push("layer", "1", WORK / "layer", can_unpack=False)
     (WORK / "layer").unlink()
-    columns = ["copies that the mirror writes", "that containerd writes", "seconds", "processor time of all mirrors"]
+    columns = ["copies that the mirror writes", "that containerd writes", "seconds", "CPU time of all mirrors"]
     print(f"| {MEGABYTES} MB | {' | '.join(columns)} over containerd's | peak MiB |\n|---|--:|--:|--:|--:|--:|")
     measure("public", 5000)
     measure("private", 5001, "--user", "robot:secret")

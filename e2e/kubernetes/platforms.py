@@ -74,7 +74,7 @@ def runtime_warning(node: Node) -> str | None:
 
 
 def wait_for_sidecar(node: Node) -> None:
-    """Waits until the node's mirror is ready, and its sidecar has tried to write the host file."""
+    """Waits until the node's mirror is ready, and its sidecar has tried to write the hosts.toml."""
     wait_for(f"the mirror of {node.name}", 300, lambda: runtime_warning(node) is not None)
     mirror = ["--selector=app.kubernetes.io/component=mirror", f"--field-selector=spec.nodeName={node.name}"]
     pod = kubectl("get", "pods", *mirror, "--output=name").strip()

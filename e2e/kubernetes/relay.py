@@ -1,4 +1,4 @@
-"""The steps of docs/how-to/sites.md."""
+"""The steps of docs/how-to/edge-sites.md."""
 
 import json
 import os

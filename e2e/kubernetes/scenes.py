@@ -155,7 +155,7 @@ def gitops(cluster):
     kubectl("rollout", "restart", "deployment/darner-scheduler")
     rolled_out()
     kubectl("delete", "--filename=-", "--wait", input=manifest())
-    wait_for("nodes without host files", 30, lambda: not any(map(host_files, cluster.nodes)))
+    wait_for("nodes without hosts.toml files", 30, lambda: not any(map(host_files, cluster.nodes)))
     # kubectl deletes the mirrors' service account and Role before their DaemonSet.
     wait_for("nodes without content", 180, lambda: not any(map(content, cluster.nodes)))
     run("kubectl", "delete", "namespace", "darner")
@@ -279,7 +279,7 @@ def host_file(cluster):
     """The mirror restores a deleted hosts.toml. It reports a registry directory that shadows it, and stays ready."""
     healthy, shadowed = cluster.nodes
     host_files(healthy)[0].unlink()
-    wait_for("the restored host file", 15, lambda: host_files(healthy))
+    wait_for("the restored hosts.toml", 15, lambda: host_files(healthy))
     (shadowed.disk / "etc/containerd/certs.d/quay.io").mkdir()
     wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="runtime"}') == 1)
     assert metric(healthy, 'darner_degraded{part="runtime"}') == 0
@@ -421,10 +421,10 @@ def node_events(node):
 
 @scene
 def uninstall(cluster):
-    """After `helm uninstall`, nodes pull from the registries and have no host files or cached content."""
+    """After `helm uninstall`, nodes pull from the registries and have no hosts.toml files or cached content."""
     with Pulls("helm uninstall", cluster.nodes):
         run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
-        wait_for("nodes without host files", 30, lambda: not any(map(host_files, cluster.nodes)))
+        wait_for("nodes without hosts.toml files", 30, lambda: not any(map(host_files, cluster.nodes)))
         wait_for("nodes without content", 180, lambda: not any(map(content, cluster.nodes)))
 
 
@@ -499,7 +499,7 @@ def without_servers(cluster):
 @scene
 def last_release(cluster: Cluster) -> None:
     """An upgrade from the last release and its rollback fail no pull. An uninstall leaves the nodes' files as they were."""
-    wait_for("nodes without host files", 90, lambda: not any(map(host_files, cluster.nodes)))
+    wait_for("nodes without hosts.toml files", 90, lambda: not any(map(host_files, cluster.nodes)))
     own = cluster.nodes[1].disk / "etc/containerd/certs.d/docker.io/hosts.toml"
     own.parent.mkdir(parents=True)
     own.write_text('server = "https://registry-1.docker.io"\n')

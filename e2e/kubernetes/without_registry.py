@@ -1,4 +1,4 @@
-"""The steps of docs/how-to/without-a-registry.md."""
+"""The steps of docs/how-to/air-gapped.md."""
 
 import json
 import re

@@ -66,7 +66,7 @@ class History:
     def __init__(self, seed: int):
         self.random = random.Random(seed)
         self.site = Site(has_servers=seed % 2 == 0)
-        # By repository: the images that must be there. The tag means the last one.
+        # By repository: the images that must be there. The tag resolves to the last one.
         self.imported: dict[str, list[Image]] = {}
         (WORK / "account").mkdir()
         (WORK / "account/token").write_text("token")

@@ -20,7 +20,7 @@ const SIGNATURES: [&str; 10] = [
     "X-Sig", "X-Amz-*", "X-Goog-*", "sv", "sp", "st", "se", "sr", "sig", "sk*",
 ];
 
-/// A builder for a settings file.
+/// A builder for a config file.
 #[derive(Debug, Clone, Default)]
 pub struct TestSettings {
     table: toml::Table,

@@ -78,13 +78,13 @@ pub enum ClusterAuthorityError {
     /// The rules do not allow it.
     #[error(transparent)]
     Refused(#[from] AuthorityRefusal),
-    #[error("the certificate authority's database cannot be used")]
+    #[error("the CA's database cannot be used")]
     Database(#[from] DatabaseError),
     /// Other managers changed the document on every retry.
-    #[error("other managers are changing the certificate authority at the same time; try again")]
+    #[error("other managers are changing the CA at the same time; try again")]
     Busy,
     /// The document in the database cannot be parsed.
-    #[error("the certificate authority's state in the database is corrupt: {0}")]
+    #[error("the CA's state in the database is corrupt: {0}")]
     Damaged(String),
     #[error(transparent)]
     Issue(#[from] CertificateError),
@@ -246,7 +246,7 @@ impl Authority {
             Ok(Some(name))
         });
         if let Some(name) = rotated.await? {
-            tracing::info!(name, "a new authority signs certificates");
+            tracing::info!(name, "a new CA signs certificates");
         }
         Ok(())
     }

@@ -713,11 +713,11 @@ mod tests {
             part: "runtime".to_owned(),
             reason: reason.to_owned(),
         };
-        board.report_shortcomings(key("a"), vec![lack("no host file")]);
-        board.report_shortcomings(key("b"), vec![lack("no host file"), lack("another")]);
+        board.report_shortcomings(key("a"), vec![lack("no hosts.toml")]);
+        board.report_shortcomings(key("b"), vec![lack("no hosts.toml"), lack("another")]);
         let (a, b) = (key("a"), key("b"));
         assert_eq!(
-            board.shortcomings_by_kind()[&lack("no host file")],
+            board.shortcomings_by_kind()[&lack("no hosts.toml")],
             [&a, &b]
         );
         board.report_shortcomings(key("a"), Vec::new());

@@ -120,7 +120,7 @@ impl Members {
         self.apply(MembershipEvent::RosterRead(stored));
     }
 
-    /// Publishes the trusted authorities and revocations, if they changed.
+    /// Publishes the trusted CAs and revocations, if they changed.
     pub fn trust(&self, trust: Trust) {
         if *self.read().published().trust != trust {
             self.apply(MembershipEvent::Trust(trust));

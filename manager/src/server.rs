@@ -86,7 +86,7 @@ pub enum ManagerStartError {
     #[error("[[pin]] cannot be used")]
     Pins(#[source] Invalid),
     /// The certificate authority cannot be opened.
-    #[error("the cluster's certificate authority cannot be used")]
+    #[error("the cluster's CA cannot be used")]
     Authority(#[source] ClusterAuthorityError),
     /// The manager cannot get its own certificate.
     #[error("the manager has no identity")]

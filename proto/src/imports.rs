@@ -119,20 +119,20 @@ pub struct ImportRow {
     /// The nodes that keep its rarest part: 0 if the image is lost, null if no node has counted them lately.
     #[serde(default)]
     pub copies: Option<usize>,
-    /// Whether its name means this image now.
+    /// Whether its name resolves to this image now.
     #[serde(default)]
     pub state: ImportState,
 }
 
-/// What an imported image's name means.
+/// What an imported image's name resolves to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub enum ImportState {
-    /// The name means this image.
+    /// The name resolves to this image.
     #[default]
     Current,
-    /// The tag means a later import. This image is still pulled by its digest.
+    /// The tag resolves to a later import. This image is still pulled by its digest.
     Replaced,
     /// The image was removed.
     Removed,
@@ -154,7 +154,7 @@ pub struct UnconfirmedImport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RecoveredImports {
-    /// What the manager has taken back, or would take back.
+    /// What the manager has recovered, or would recover.
     pub items: Vec<UnconfirmedImport>,
     /// What it has left out, because too few nodes vouch for it.
     pub skipped: Vec<UnconfirmedImport>,

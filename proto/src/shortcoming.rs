@@ -51,7 +51,7 @@ mod tests {
             part: "runtime".to_owned(),
             reason: reason.to_owned(),
         };
-        let few = vec![one("no host file"), one("another")];
+        let few = vec![one("no hosts.toml"), one("another")];
         assert_eq!(from_wire(to_wire(few.clone())), few);
         let many = vec![one(&"é".repeat(MAX_REASON)); 100];
         for count in [to_wire(many.clone()).len(), from_wire(to_wire(many)).len()] {

@@ -11,7 +11,7 @@ use crate::wire;
 
 /// Each rotation adds an authority until the certificates of the previous one have expired.
 pub const MAX_AUTHORITIES: usize = 8;
-/// The longest certificate of an authority. Darner's own take some 400 bytes.
+/// The longest certificate of a CA. Darner's own take some 400 bytes.
 pub const MAX_CERTIFICATE: usize = 8 << 10;
 /// A limit because the whole list is sent to every process on every change.
 pub const MAX_REVOCATIONS: usize = 4096;

@@ -47,7 +47,7 @@ pub enum ProcessCommand {
 /// The sources of settings, besides the files that settings name.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// The settings file. There is no default location.
+    /// The config file. There is no default location.
     pub file: Option<PathBuf>,
     pub environment: Vec<(OsString, OsString)>,
     /// Flags, in order; later ones win.

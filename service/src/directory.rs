@@ -127,7 +127,7 @@ impl Directory {
 
     /// Registers `host` with the manager at `url`, sends keep-alives and follows the configuration
     /// until the process drains; then deregisters. Retries for ever. The last configuration is stored
-    /// in `<data_dir>/membership-<role>.json`; trusted authorities and revocations go to `identity`.
+    /// in `<data_dir>/membership-<role>.json`; trusted CAs and revocations go to `identity`.
     ///
     /// Returns at once with the stored configuration. Call it inside a tokio runtime.
     ///
@@ -200,7 +200,7 @@ impl Directory {
             .is_err()
         {
             tracing::warn!(
-                "the manager does not answer; starting without its settings, or without its logins for registries"
+                "the manager does not answer; starting without its settings, or without its registry credentials"
             );
         }
     }

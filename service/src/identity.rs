@@ -253,11 +253,11 @@ impl ProcessIdentity {
                     authorities,
                     revoked,
                     ended,
-                    "trusted authorities and revocations updated"
+                    "trusted CAs and revocations updated"
                 );
             }
             Err(error) => {
-                tracing::error!(%error, "the authorities that the manager sent cannot be used")
+                tracing::error!(%error, "the CA certificates that the manager sent cannot be used")
             }
         }
     }

@@ -1,4 +1,4 @@
-{{/* The settings file of a role. What differs between pods comes from their environment. Call with (list . "role"). */}}
+{{/* The config file of a role. What differs between pods comes from their environment. Call with (list . "role"). */}}
 {{- define "darner.settings" -}}
 {{- $root := index . 0 -}}
 {{- $role := index . 1 -}}
@@ -246,7 +246,7 @@ password_file = "/etc/darner-upstreams/{{ $index }}/password"
 {{- with (index . 0).Values.relay }}
 {{- if or .address (and .enabled (eq $role "seed")) }}
 - secret:
-    name: {{ .keySecret | required "relay.keySecret must name a Secret with relay.key: see docs/how-to/sites.md" | quote }}
+    name: {{ .keySecret | required "relay.keySecret must name a Secret with relay.key: see docs/how-to/edge-sites.md" | quote }}
     items: [{ key: relay.key, path: relay.key }]
 {{- end }}
 {{- end }}

@@ -22,7 +22,7 @@ pub(crate) fn node_config(node: &HostRoot) -> &'static Path {
 
 #[derive(Debug, Args)]
 pub(crate) struct CertsDirArgs {
-    /// containerd's directory of host files
+    /// containerd's directory of hosts.toml files
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
     pub(crate) certs_dir: PathBuf,
     /// The node's own name for that directory, if it is mounted elsewhere

@@ -1,4 +1,4 @@
-//! `darner setup hosts-file`: carries out the plan for containerd's host files from a mirror's pod. It keeps no journal, and knows
+//! `darner setup hosts-file`: carries out the plan for containerd's hosts.toml files from a mirror's pod. It keeps no journal, and knows
 //! its own files and lines by their marks. Each file is replaced atomically.
 //!
 //! Without the chart, run it as root in a sidecar with `--keep --remove-at-end --adopt --root=/host
@@ -35,12 +35,12 @@ mod tests;
 
 const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
 
-/// Write containerd's host file for every registry into a directory, and nothing else
+/// Write containerd's hosts.toml for every registry into a directory, and nothing else
 ///
 /// Writes _default/hosts.toml in the directory that containerd's config_path names. containerd
 /// reads the file at every pull and needs no restart. It does not apply to registries with a
 /// directory of their own: the command lists those that do not use the mirror, unless --adopt adds
-/// the mirror to their files. Certificates and host files that the new file would hide stay in effect.
+/// the mirror to their files. Certificates and hosts.toml files that the new file would hide stay in effect.
 #[derive(Debug, Args)]
 pub struct HostsFile {
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub struct HostsFile {
     /// Keep a copy of containerd's settings here, without credentials, for a mirror's runtimes.host_root
     #[arg(long, value_name = "DIR")]
     copy_to: Option<PathBuf>,
-    /// List the registries' certificate authorities in this file; a mirror reads /run/darner-node/authorities.json
+    /// List the registries' CA certificates in this file; a mirror reads /run/darner-node/authorities.json
     #[arg(long, value_name = "FILE")]
     authorities: Option<PathBuf>,
     /// URL of the mirror
@@ -64,7 +64,7 @@ pub struct HostsFile {
     /// --remove removes it again
     #[arg(long)]
     adopt: bool,
-    /// Like --adopt, but only for files that name just their registry and its certificate authority
+    /// Like --adopt, but only for files that name just their registry and its CA
     #[arg(long, conflicts_with_all = ["adopt", "remove"])]
     adopt_plain: bool,
     /// Keep running, and write files again that were removed
@@ -175,7 +175,7 @@ impl HostsFile {
         ))
     }
 
-    /// Removes this command's files, and the mirror from other host files. Returns the output.
+    /// Removes this command's files, and the mirror from other hosts.toml files. Returns the output.
     pub(crate) fn revert(&self) -> Result<String, NodeError> {
         let own = self.own_root();
         let path = own.directory_of(DEFAULT_DIRECTORY).file();

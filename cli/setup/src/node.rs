@@ -79,15 +79,15 @@ impl NodeCommand {
         match self {
             Self::HostsFile(file) if file.remove_at_end => {
                 file.revert()?;
-                Ok("ended; no host file names the mirror any more".to_owned())
+                Ok("ended; no hosts.toml names the mirror any more".to_owned())
             }
-            _ => Ok("ended; the host files stay".to_owned()),
+            _ => Ok("ended; the hosts.toml files stay".to_owned()),
         }
     }
 
     /// Runs the command once and returns its output. A failure leaves no partly written file.
     ///
-    /// `ask_mirror` is called only if a host file names other hosts. `warn` gets an error that does not fail the command.
+    /// `ask_mirror` is called only if a hosts.toml names other hosts. `warn` gets an error that does not fail the command.
     pub async fn run(
         &self,
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,

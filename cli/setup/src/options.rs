@@ -27,12 +27,12 @@ pub struct SetupOptions {
     pub upstreams: Vec<MirrorUpstream>,
 }
 
-/// To which host files of other programs the mirror may be added.
+/// To which hosts.toml files of other programs the mirror may be added.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Adoption {
     #[default]
     None,
-    /// Those of one registry that name only that registry and its certificate authority.
+    /// Those of one registry that name only that registry and its CA.
     Plain,
     All,
 }

@@ -177,7 +177,7 @@ impl HostView<'_> {
         let mut entries: Vec<_> = entries
             .filter(|(_, entry)| entry.runtime == runtime)
             .collect();
-        // A runtime may read the files at any moment: remove settings before the host files that
+        // A runtime may read the files at any moment: remove settings before the hosts.toml files that
         // they refer to, and the certificate authority last.
         entries.sort_by_key(|(path, _)| path.ends_with(CA_FILE));
         for (path, entry) in entries {

@@ -43,7 +43,7 @@ impl SetupRun {
         self.host.is_running()
     }
 
-    /// Whether an earlier run has added the mirror to a host file that darner did not create.
+    /// Whether an earlier run has added the mirror to a hosts.toml that darner did not create.
     pub fn has_adopted(&self) -> bool {
         let journal = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL)).load();
         journal.is_ok_and(|journal| {

@@ -177,7 +177,7 @@ async fn teardown_restores_every_host_byte_for_byte() {
             assert_eq!(would["changes"], did["changes"], "{name}");
             assert_eq!(would["refused"], did["refused"], "{name}");
             if did["refused"] != serde_json::json!([]) {
-                // For example, a registry's existing host file that is changed only on request.
+                // For example, a registry's existing hosts.toml that is changed only on request.
                 let is_expected = name.contains("foreign")
                     || (options.ca.is_some() && name.contains("without entries"));
                 assert!(is_expected, "{name}: {did}");

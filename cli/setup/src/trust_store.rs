@@ -18,7 +18,7 @@ const DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// Copy the certificate authorities of a node into one file
+/// Copy the CA certificates of a node into one file
 ///
 /// A mirror with the file's directory in SSL_CERT_DIR then trusts the registries that the node's runtime trusts.
 #[derive(Debug, Args)]

@@ -185,7 +185,7 @@ enum ImagesSubcommand {
     Removals,
     /// List the nodes that hold an image or a part of it
     Nodes(ImageDigestArg),
-    /// Take back the imports that nodes know and a restored or new manager lacks
+    /// Recover the imports that nodes know and a restored or new manager lacks
     Recover {
         /// Only list them
         #[arg(long)]

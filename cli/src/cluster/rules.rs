@@ -93,7 +93,7 @@ pub(crate) struct ClusterRegistryArgs {
     /// Address of its token service, if that is on another host
     #[arg(long, value_name = "URL")]
     token_service: Option<String>,
-    /// File with the certificate authorities to trust instead of the system's (PEM)
+    /// File with the CA certificates to trust instead of the system's (PEM)
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// How long the registry's answer for a tag is fresh, such as 60s; 0s asks every time

@@ -32,7 +32,7 @@ pub(super) async fn run_checks(
         Ok(authority) => authority,
         Err(error) => {
             let found = format!(
-                "the authority in {} cannot be read: {error}",
+                "the CA certificate in {} cannot be read: {error}",
                 path.display()
             );
             let finding = Finding::warning("tls", "", found);
@@ -45,7 +45,7 @@ pub(super) async fn run_checks(
     }
     for (path, trusted) in authorities {
         if !trusted.contains(authority.trim()) {
-            let found = "is not the authority that the mirror has now: runtimes refuse it, and go to \
+            let found = "is not the CA that the mirror has now: runtimes refuse it, and go to \
                          the registry themselves";
             let path = path.display().to_string();
             findings.push(Finding::failure("tls", path, found).fix(format!("{SETUP} again")));
@@ -83,7 +83,7 @@ async fn check_certificate(mirror: &str, authority: &str) -> Finding {
     let url = mirror.replacen("http://", "https://", 1);
     let pinged = async { MirrorConnection::new(&url, Some(authority))?.ping().await }.await;
     match pinged.map_err(MirrorProbeError::from) {
-        Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its authority"),
+        Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its CA"),
         Err(error) => Finding::failure("tls", url, error.to_string())
             .fix("what listens there is another mirror, or none; start this one again"),
     }

@@ -243,7 +243,7 @@ impl<'a> ImportPlanner<'a> {
                     .map_err(|cause| LayoutError::invalid("image", cause).at(path))?;
             }
             earlier.tag = None;
-            self.warnings.push(format!("two images are named {name}. The tag means {digest}, and the other is imported as {earlier}"));
+            self.warnings.push(format!("two images are named {name}. The tag resolves to {digest}, and the other is imported as {earlier}"));
             self.images.insert(earlier.to_string(), (earlier, false));
         }
         self.images.insert(name, (image, entry.is_renamed));

@@ -41,7 +41,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("connections of peers", count(mirror::connections::PEERS), "the same"),
         ("connections to the forward proxy", count(mirror::connections::PROXY), "the same"),
         ("connections to `[pods] listen`, and to `[models] listen`", count(mirror::connections::PODS), "the same"),
-        ("size of a login that a client posts", size(mirror::requests::MAX_LOGIN_FORM), "413; the runtime pulls directly"),
+        ("size of the credentials that a client posts", size(mirror::requests::MAX_LOGIN_FORM), "413; the runtime pulls directly"),
         ("requests in progress", count(config::MAX_REQUESTS), "they wait; `[registry] max_requests` sets it"),
         ("requests that wait", count(mirror::requests::MAX_QUEUED), "503, or 404 for a blob"),
         ("size of an image's config for [fast unpacking](../how-to/fast-unpack.md)", size(darner_service::fast_unpack::MAX_CONFIG), "containerd unpacks the image"),

@@ -39,7 +39,7 @@ pub(crate) struct PullArgs {
     /// The mirror to pull through
     #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
     via: Box<Url>,
-    /// Read the registries without a mirror, with Docker's logins
+    /// Read the registries without a mirror, with Docker's credentials
     #[arg(long, conflicts_with = "via")]
     direct: bool,
     /// With --direct, a registry that has no TLS; may be repeated

@@ -44,7 +44,7 @@ pub(crate) enum PullError {
     },
     /// The mirror has passed on the registry's challenge, which this host cannot follow.
     #[error(
-        "access needs {subject}, which cannot be reached from this host; check HTTPS_PROXY and the system's certificate authorities"
+        "access needs {subject}, which cannot be reached from this host; check HTTPS_PROXY and the system's CA certificates"
     )]
     TokenService {
         /// The requested item.
@@ -286,14 +286,14 @@ impl PullError {
     /// What the user of `darner pull` can do. The messages are also those of other commands.
     pub(super) fn remedy(&self) -> Option<&'static str> {
         match self {
-            Self::Unreachable { .. } | Self::Private { .. } => {
-                Some("To read the registries without a mirror, with Docker's logins, use --direct.")
-            }
+            Self::Unreachable { .. } | Self::Private { .. } => Some(
+                "To read the registries without a mirror, with Docker's credentials, use --direct.",
+            ),
             Self::Registry { .. } | Self::RegistryRefusal { .. } => {
                 Some(match (self.exit_status(), self.status()) {
                     (DENIED, _) => "Check the name, and log in with `docker login`.",
                     (UNREACHABLE, _) => {
-                        "Check HTTPS_PROXY. Name your company's authority in SSL_CERT_FILE, or a registry without TLS in --plain-http."
+                        "Check HTTPS_PROXY. Name your company's CA in SSL_CERT_FILE, or a registry without TLS in --plain-http."
                     }
                     (_, Some(404)) => "Check the spelling of the name.",
                     _ => "Run the same command later: it adds only what is missing.",

@@ -334,7 +334,7 @@ fn check_version(path: &Path, text: &str) -> Result<(), PullError> {
     let value: Value = serde_json::from_str(text).map_err(|error| damaged(error.to_string()))?;
     let version = value["imageLayoutVersion"].as_str().unwrap_or_default();
     if !version.starts_with("1.") {
-        let why = format!("it is of version {version:?}, and this program knows 1.0.0");
+        let why = format!("it is of version {version:?}, and this binary knows 1.0.0");
         return Err(damaged(why));
     }
     Ok(())

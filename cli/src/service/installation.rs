@@ -15,7 +15,7 @@ const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/darner@.service";
 const PACKAGED_PROGRAM: &str = "/usr/bin/darner";
 
 pub(super) fn complete() -> Result<()> {
-    let program = std::env::current_exe().context("cannot find this program's file")?;
+    let program = std::env::current_exe().context("cannot find the path of this binary")?;
     let is_program = |path| fs::canonicalize(path).is_ok_and(|path| path == program);
     if Path::new(PACKAGED_UNIT).exists() {
         // A copy in /usr/local would hide the package's upgrades.

@@ -1,4 +1,4 @@
-//! Writes a command's arguments into the service's settings file. Its other settings stay.
+//! Writes a command's arguments into the service's config file. Its other settings stay.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Asks a mirror where it reads its registries. That decides which host files can be adopted.
+//! Asks a mirror where it reads its registries. That decides which hosts.toml files can be adopted.
 
 use darner_mirror_upstream::diagnosis::RegistryDescription;
 use darner_setup::{MirrorUpstream, SetupOptions};

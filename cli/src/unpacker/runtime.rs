@@ -33,7 +33,7 @@ enum UnpackingRuntime {
 pub(super) struct RuntimeClient {
     /// The container runtime
     runtime: UnpackingRuntime,
-    /// containerd's directory of host files
+    /// containerd's directory of hosts.toml files
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
     hosts_dir: String,
     /// The runtime's client with its options, such as: ctr --namespace apps [default: ctr, docker or podman]

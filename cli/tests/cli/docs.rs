@@ -125,7 +125,7 @@ fn example_settings_are_valid() {
     let directory = tempfile::tempdir().unwrap();
     for name in ["manager", "mirror", "scheduler", "up"] {
         let example = workspace().join(format!("cli/package/examples/{name}.toml"));
-        // Use paths relative to the settings file.
+        // Use paths relative to the config file.
         let settings = fs::read_to_string(example)
             .unwrap()
             .replace("/etc/darner/join.token", "join.token")

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 const CONTAINERD: &str = "etc/containerd/config.toml";
 const DEFAULT_HOSTS_FILE: &str = "etc/containerd/certs.d/_default/hosts.toml";
-/// A containerd configuration that enables host files.
+/// A containerd configuration that enables hosts.toml files.
 const WITH_HOSTS: &str = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
 
 struct Host {

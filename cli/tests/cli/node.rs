@@ -52,7 +52,7 @@ fn host_files_are_maintained_until_teardown() {
     assert_eq!(process.0.wait().unwrap().code(), Some(0));
     assert!(
         default_hosts.exists(),
-        "host files must survive a restart of the mirror"
+        "hosts.toml files must survive a restart of the mirror"
     );
     assert!(hosts_file(&["--remove"]).status().unwrap().success());
     assert_eq!(fs::read_dir(certs.path()).unwrap().count(), 0);

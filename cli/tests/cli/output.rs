@@ -79,7 +79,7 @@ impl LoggedInUser {
 
     fn logged_in(&self, mut command: Command) -> Command {
         command.env("XDG_CONFIG_HOME", self.0.path());
-        // Reading the system's certificate authorities would take most of the time.
+        // Reading the system's CA certificates would take most of the time.
         command.env(
             "SSL_CERT_FILE",
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/doctor/nobody.pem"),

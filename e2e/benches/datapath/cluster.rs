@@ -152,7 +152,7 @@ impl Cluster {
         processor_time(nodes.chain(&self.control_plane).map(|node| node.child.id()))
     }
 
-    /// The processor time that it took to bring `bytes` to every mirror.
+    /// The CPU time that it took to bring `bytes` to every mirror.
     pub(crate) fn cost_since(&self, used: Duration, bytes: u64) -> Result<Figure> {
         let gigabytes = bytes as f64 * self.mirrors.len() as f64 / 1e9;
         let seconds = (self.processor_time()? - used).as_secs_f64();

@@ -1,5 +1,5 @@
 //! Links without a limit, where the processor decides: 2 GB in four layers pass one hop or two, with TLS and in plain
-//! text. The client does not hash. On a small machine all processes share the cores, so a node's processor time says more
+//! text. The client does not hash. On a small machine all processes share the cores, so a node's CPU time says more
 //! about a real cluster than the time of the pull.
 
 use std::path::Path;

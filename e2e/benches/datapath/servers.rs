@@ -413,7 +413,7 @@ fn nginx(
     })
 }
 
-/// The processor time that these processes have used, their own and the kernel's for them.
+/// The CPU time that these processes have used, their own and the kernel's for them.
 pub(crate) fn processor_time(pids: impl Iterator<Item = u32>) -> Result<Duration> {
     let mut sum = 0;
     for pid in pids {

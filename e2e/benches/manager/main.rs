@@ -88,7 +88,7 @@ async fn measure(scene: &Scene, shape: Shape) -> Result<[f64; 3]> {
         started.elapsed().as_secs_f64(),
     );
     print_figure(
-        "and cost the manager, processor seconds",
+        "and cost the manager, CPU seconds",
         processor_seconds(&manager)? - cpu,
     );
 
@@ -103,7 +103,7 @@ async fn measure(scene: &Scene, shape: Shape) -> Result<[f64; 3]> {
             took.as_secs_f64(),
         );
         print_figure(
-            "and cost the manager, processor seconds",
+            "and cost the manager, CPU seconds",
             processor_seconds(&manager)? - cpu,
         );
     }

@@ -44,12 +44,8 @@ const DOWNLOADS: usize = 5;
 /// The project's targets. Those for the memory of a holding and of a download are in `scheduler/tests/memory.rs`, which
 /// counts allocations. Resident memory also grows with the connections' buffers, and gives ten times as much in some runs.
 const TARGETS: [(&str, f64, bool); 4] = [
-    (
-        "piece completions per second of processor time",
-        200_000.0,
-        true,
-    ),
-    ("selections per second of processor time", 5_000.0, true),
+    ("piece completions per second of CPU time", 200_000.0, true),
+    ("selections per second of CPU time", 5_000.0, true),
     ("p99 of a decision, ms", 2.0, false),
     // Up to 72 KB have been measured.
     ("resident bytes per connected host", 80_000.0, false),

@@ -376,7 +376,7 @@ impl Containerd {
         Ok(count)
     }
 
-    /// Its directory of host files.
+    /// Its directory of hosts.toml files.
     pub fn hosts(&self) -> &Path {
         &self.hosts
     }

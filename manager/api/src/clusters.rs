@@ -156,7 +156,7 @@ pub struct RegistryRule {
     /// The address of its token service, if not at its own host; credentials are sent there too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_service: Option<String>,
-    /// Certificate authorities to trust in place of the system's, PEM.
+    /// CA certificates to trust in place of the system's, PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
     /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 0, for

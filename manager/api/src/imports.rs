@@ -25,7 +25,7 @@ pub struct AdditionQuery {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub struct RecoveryQuery {
-    /// Also take back what too few nodes vouch for.
+    /// Also recover what too few nodes vouch for.
     pub unverified: Option<bool>,
     /// Only list what would be taken back.
     pub dry_run: Option<bool>,

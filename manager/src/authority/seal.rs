@@ -1,4 +1,4 @@
-//! Encrypts ("seals") secrets such as the authority's signing key with a key from a file, so that a
+//! Encrypts ("seals") secrets such as the CA key with a key from a file, so that a
 //! copy of the database is not enough to join the cluster. The cipher is AES-256-GCM (NIST SP
 //! 800-38D), with a random nonce in front of the ciphertext and the owner's name as associated
 //! data.
@@ -16,12 +16,12 @@ pub struct Seal(LessSafeKey);
 pub enum SealError {
     /// A secret is encrypted, and no key is configured.
     #[error(
-        "the authority's signing key is encrypted: set [manager] seal_key_file to the key it was encrypted with"
+        "the CA key is encrypted: set [manager] seal_key_file to the key it was encrypted with"
     )]
     Sealed,
     /// The key is wrong, or the ciphertext was changed.
     #[error(
-        "the authority's signing key cannot be decrypted with the key in [manager] seal_key_file: it was encrypted with another one"
+        "the CA key cannot be decrypted with the key in [manager] seal_key_file: it was encrypted with another one"
     )]
     WrongKey,
     /// The key file has no valid key.

@@ -182,7 +182,7 @@ fn tags(rule: &RegistryRule) -> String {
 
 fn login(rule: &RegistryRule) -> String {
     let user = rule.username.as_ref().map(|user| format!("as {user}"));
-    let ca = rule.ca.is_some().then(|| "own authorities".to_owned());
+    let ca = rule.ca.is_some().then(|| "own CAs".to_owned());
     let seen = "seeds see clients' passwords".to_owned();
     let seen = rule.seeds_see_passwords.then_some(seen);
     let kept = "private content stays on its node".to_owned();
@@ -243,7 +243,7 @@ fn registry() -> Vec<FormField> {
             .hint("URLs that are tried first, in this order"),
         FormField::text("token_service", "Token service")
             .hint("its URL, if it is not at the registry's own host"),
-        FormField::lines("ca", "Certificate authorities, PEM"),
+        FormField::lines("ca", "CA certificates, PEM"),
         FormField::text("tag_ttl", "Time that a tag stays fresh")
             .hint("such as 60s; at most a day"),
         FormField::text(

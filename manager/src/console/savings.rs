@@ -121,7 +121,7 @@ fn preheats(total: TrafficSums) -> Markup {
         (
             "Preheated",
             text::bytes(total.preheated_bytes),
-            "brought to nodes ahead of pulls".to_owned(),
+            "pre-pulled onto nodes".to_owned(),
         ),
         (
             "Read for preheats",

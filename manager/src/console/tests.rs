@@ -233,13 +233,16 @@ async fn a_degraded_node_is_marked_with_what_to_do() {
     };
     let lacking = darner_proto::shortcoming::Shortcoming {
         part: "runtime".to_owned(),
-        reason: "containerd reads no host files".to_owned(),
+        reason: "containerd reads no hosts.toml files".to_owned(),
     };
     fixture.api.counters.report_shortcomings(key, vec![lacking]);
     let browser = Browser::of(&fixture, "viewer").await;
     for uri in ["/nodes", "/nodes/node", "/"] {
         let page = browser.page(uri).await;
-        assert!(page.contains("containerd reads no host files"), "{page}");
+        assert!(
+            page.contains("containerd reads no hosts.toml files"),
+            "{page}"
+        );
     }
 }
 

@@ -1,4 +1,4 @@
-//! The table row with the certificate authority's state, a document that is always replaced as a
+//! The table row with the CA's state, a document that is always replaced as a
 //! whole. Its content belongs to [`crate::authority`].
 
 use sqlx::Row as _;

@@ -208,7 +208,7 @@ impl RolloutTarget {
             (Some(TagMeaning::Digest(digest)), _) => {
                 (rollout.tag, rollout.digest) =
                     (Some(RolloutTag::Confirmed), Some(digest.to_string()));
-                rollout.summary += &format!("; the tag means {digest}");
+                rollout.summary += &format!("; the tag resolves to {digest}");
             }
             (Some(TagMeaning::NoSuchTag), _) => {
                 (rollout.tag, rollout.certain) = (Some(RolloutTag::NotFound), true);

@@ -1,4 +1,4 @@
-//! Has a node ask a registry what a tag means now. The manager itself contacts no registry.
+//! Has a node ask a registry what a tag resolves to now. The manager itself contacts no registry.
 //!
 //! One mirror and one seed are asked at a time, since either may be the only one with credentials or with a way to the registry.
 

@@ -1,4 +1,4 @@
-//! Imported images. An import decides what a tag means on every node, so only administrators make one.
+//! Imported images. An import decides what a tag resolves to on every node, so only administrators make one.
 
 use axum::body::{Body, to_bytes};
 use axum::http::StatusCode;
@@ -53,7 +53,7 @@ pub(crate) async fn add(
     Ok(api.imports.add(images, tags, &caller.actor()).await?)
 }
 
-/// Take back the imports and removals that only nodes know
+/// Recover the imports and removals that only nodes know
 ///
 /// A manager that was restored from a backup, or is new, lacks them. It takes those for which a seed or two mirrors vouch.
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports/recover", tag = "images", params(RecoveryQuery),

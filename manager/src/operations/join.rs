@@ -137,10 +137,10 @@ impl From<ClusterAuthorityError> for Problem {
             ClusterAuthorityError::Busy => Self::conflict(error.to_string()),
             error => {
                 let error = darner_service::telemetry::with_causes(&error).to_string();
-                tracing::error!(error, "the certificate authority failed");
+                tracing::error!(error, "the CA failed");
                 Self::new(
                     StatusCode::INTERNAL_SERVER_ERROR,
-                    "the certificate authority failed; see the manager's log",
+                    "the CA failed; see the manager's log",
                 )
             }
         }

@@ -31,7 +31,7 @@ use crate::users::credentials::ApiCaller;
 const MAX_WAIT: Duration = RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(3));
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag means
+/// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag resolves to
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/rollout", tag = "images", params(RolloutQuery),
     responses((status = 200, body = ImageRollout))))]
 pub(crate) async fn show(
@@ -100,11 +100,11 @@ pub(crate) async fn check_tag(
     Ok(Some(if may_ask {
         api.jobs.check_tag(name).await
     } else {
-        TagMeaning::Unknown("that needs an operator's rights".to_owned())
+        TagMeaning::Unknown("that needs an operator's permissions".to_owned())
     }))
 }
 
-/// Without a `meaning`, a tag means what nodes last heard.
+/// Without a `meaning`, a tag resolves to what nodes last heard.
 pub(crate) async fn answer(
     api: &Api,
     caller: &ApiCaller,

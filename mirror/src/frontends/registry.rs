@@ -88,7 +88,7 @@ pub enum RegistryError {
         source: io::Error,
     },
     /// No random key for clients' credentials.
-    #[error("the logins that clients give this mirror cannot be encrypted")]
+    #[error("the credentials that clients give this mirror cannot be encrypted")]
     Logins(#[source] RandomKeyError),
     /// Requests without a registry need one.
     #[error("the default upstream {0} is not configured; add an [[upstream]] of that name")]

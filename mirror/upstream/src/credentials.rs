@@ -211,7 +211,7 @@ pub fn credentials_warning(upstream: &settings::UpstreamSettings) -> Option<Stri
     let host = &keyrings.last()?.server;
     if upstream.cloud_identity.is_some() && keyrings.iter().all(|it| it.cloud.is_none()) {
         return Some(format!(
-            "cloud_identity of {name} has no effect: {host} is not a registry of the cloud, so it gets no login from there; list a cache in mirrors and leave url out"
+            "cloud_identity of {name} has no effect: {host} is not a registry of the cloud, so it gets no credentials from there; list a cache in mirrors and leave url out"
         ));
     }
     let path = upstream.credentials_file.as_ref()?;

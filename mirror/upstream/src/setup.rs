@@ -14,7 +14,7 @@ use super::error::UpstreamFault;
 /// The configuration of one registry or pattern. Equal values produce equivalent clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpstreamSetup {
-    /// The part that a settings file can express.
+    /// The part that a config file can express.
     pub settings: settings::UpstreamSettings,
     /// Authorities to trust in place of the system's, PEM. Overrides `ca_file`.
     pub ca: Option<Arc<str>>,

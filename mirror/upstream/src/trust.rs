@@ -41,7 +41,7 @@ pub(super) fn config(
     let listed = pem::certificates(listed).map_err(in_ca)?;
     let roots = pem::authorities(&listed).map_err(in_ca)?;
     let provider = Arc::new(default_provider());
-    let no_authority = UpstreamFault::Setup("its ca_file holds no authority");
+    let no_authority = UpstreamFault::Setup("its ca_file holds no CA certificate");
     let chains: Arc<dyn ServerCertVerifier> = match extra_roots {
         ExtraTrustRoots::ListedOnly => {
             let roots = Arc::new(roots);

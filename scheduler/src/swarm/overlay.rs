@@ -90,7 +90,7 @@ pub(super) struct Overlay {
 
 impl Overlay {
     /// Small content gets a ring for each piece. Every parent costs its child an availability stream: with six rings,
-    /// twenty nodes need a quarter more time and processor time for an image of small layers.
+    /// twenty nodes need a quarter more time and CPU time for an image of small layers.
     pub(super) fn new(task: &TaskId, pieces: u32) -> Self {
         let rings = (pieces as usize).clamp(MIN_RINGS, RINGS.len());
         Self {
@@ -216,7 +216,7 @@ impl Overlay {
     }
 
     /// Whether there are so few nodes that each is the neighbour of every other. With rings alone, eight nodes save a
-    /// twelfth of their processor time for small layers, but take an eighth longer if the links are the limit.
+    /// twelfth of their CPU time for small layers, but take an eighth longer if the links are the limit.
     pub(super) fn is_small(&self) -> bool {
         self.len() <= NEIGHBOURS + 1
     }

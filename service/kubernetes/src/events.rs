@@ -196,7 +196,7 @@ mod tests {
             lasting: BTreeMap::new(),
             refused: false,
         };
-        let degraded = [("runtime", "has no host file".to_owned())];
+        let degraded = [("runtime", "has no hosts.toml".to_owned())];
         let count = || requests.lock().len();
         events.publish(&degraded).await;
         assert_eq!(count(), 0, "it may pass");
@@ -210,7 +210,7 @@ mod tests {
             assert_eq!(requests[0].path, "api/v1/namespaces/default/events");
             let event = &requests[0].body;
             assert_eq!(event["involvedObject"]["name"], "node-1");
-            assert_eq!(event["message"], "runtime: has no host file");
+            assert_eq!(event["message"], "runtime: has no hosts.toml");
         }
         events.publish(&[]).await;
         assert!(events.lasting.is_empty());

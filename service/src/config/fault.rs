@@ -14,7 +14,7 @@ const MAX_SHOWN: usize = 50;
 /// Where a setting was given. The order is that in which faults are listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SettingOrigin {
-    /// In the settings file.
+    /// In the config file.
     File {
         /// The file, as given.
         path: PathBuf,

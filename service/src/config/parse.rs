@@ -362,7 +362,7 @@ pub(super) fn named<T: FromStr<Err = Invalid>>(item: &SettingItem) -> Result<T, 
         .map_err(|Invalid { what, why }| format!("{text:?} as {what} {why}"))
 }
 
-/// A path. One in a settings file is relative to that file.
+/// A path. One in a config file is relative to that file.
 pub(super) fn path(item: &SettingItem) -> Result<PathBuf, String> {
     let text = text(item)?;
     if text.is_empty() {

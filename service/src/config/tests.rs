@@ -14,7 +14,7 @@ struct SettingsFixture {
     sources: Sources,
 }
 
-/// A settings file, on a machine with a host name and a home directory.
+/// A config file, on a machine with a host name and a home directory.
 fn given(file: &str) -> SettingsFixture {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("darner.toml");

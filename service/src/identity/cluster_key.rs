@@ -144,7 +144,7 @@ fn authority_of(digits: &str) -> Result<rcgen::Issuer<'static, KeyPair>, rcgen::
     Ok(rcgen::Issuer::new(authority_params()?, key))
 }
 
-/// The self-signed certificate of an authority.
+/// The self-signed certificate of a CA.
 fn root(authority: &rcgen::Issuer<'_, KeyPair>) -> Result<Bytes, rcgen::Error> {
     let root = authority_params()?.self_signed(authority.key())?;
     Ok(Bytes::copy_from_slice(root.der()))

@@ -179,7 +179,7 @@ impl ProcessIdentity {
             let pem = pem_of(&inner.current().trust.authorities);
             if let Err(error) = write(files.authorities.clone(), pem).await {
                 let path = files.authorities.display();
-                tracing::warn!(%path, error, "the trusted authorities could not be written");
+                tracing::warn!(%path, error, "the trusted CA certificates could not be written");
             }
         }
     }

@@ -201,7 +201,7 @@ fn warn_if_unusable(stored: &StoredCertificate, path: &Path) {
         }
         StoredCertificate::Damaged { error, .. } => {
             let error = with_causes(error);
-            tracing::warn!(%path, error, "the stored certificate or its authorities are damaged; joining again");
+            tracing::warn!(%path, error, "the stored certificate or its CA certificates are damaged; joining again");
         }
     }
 }

@@ -2,7 +2,7 @@
 //! constraints limit to its own addresses, and the container runtimes here are set up to trust it
 //! ([`AUTHORITY`]).
 //!
-//! Runtimes keep a copy of the authority's certificate, which stays good as long as the key does. So an unusable
+//! Runtimes keep a copy of the CA certificate, which stays good as long as the key does. So an unusable
 //! certificate is signed again with the same key, and only a damaged key is replaced.
 //!
 //! The cluster's own TLS does not use this authority.
@@ -37,11 +37,11 @@ use crate::replace::replace;
 
 /// The directory for key and certificate, in the data directory.
 pub const DIRECTORY: &str = "registry-tls";
-/// The file with the authority's certificate, PEM, which runtimes are given.
+/// The file with the CA certificate, PEM, which runtimes are given.
 pub const AUTHORITY: &str = "authority.pem";
 /// Key and certificate in one file, so that they always match.
 const KEY: &str = "authority.key";
-/// The certificate of an authority that expires sooner is signed again.
+/// The certificate of a CA that expires sooner is signed again.
 const MIN_AUTHORITY_REMAINING: Duration = Duration::from_secs(30 * DAY);
 /// Validity of a certificate, and how long ago it begins, in case the clock is set back.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * DAY);
@@ -82,7 +82,7 @@ pub enum LocalError {
     },
     /// The authority is limited to other addresses.
     #[error(
-        "the authority in {path} does not permit {address}, on which the mirror listens; remove it to get a new one, and run `darner setup --tls` so that the runtimes trust that"
+        "the CA in {path} does not permit {address}, on which the mirror listens; remove it to get a new one, and run `darner setup --tls` so that the runtimes trust that"
     )]
     Elsewhere {
         /// The authority.
@@ -119,11 +119,11 @@ impl LocalTlsServer {
                 make(directory, authority(&addresses), KeyPair::generate()?)?
             }
             StoredAuthority::KeyOnly(key) => {
-                tracing::warn!(directory = %directory.display(), "the authority's certificate is damaged or outside its validity, and is signed again; run `darner setup --tls` to give it to the runtimes");
+                tracing::warn!(directory = %directory.display(), "the CA certificate is damaged or outside its validity, and is signed again; run `darner setup --tls` to give it to the runtimes");
                 make(directory, authority(&addresses), *key)?
             }
             StoredAuthority::Damaged => {
-                tracing::error!(directory = %directory.display(), "the authority's key is damaged, and is replaced; runtimes bypass the mirror until you run `darner setup --tls`");
+                tracing::error!(directory = %directory.display(), "the CA key is damaged, and is replaced; runtimes bypass the mirror until you run `darner setup --tls`");
                 make(directory, authority(&addresses), KeyPair::generate()?)?
             }
         };
@@ -255,7 +255,7 @@ fn make(
     let written = replace(&path, text.as_bytes());
     written.map_err(|source| LocalError::File { path, source })?;
     publish(directory, &text)?;
-    tracing::info!(directory = %directory.display(), "created a certificate authority for clients on this machine");
+    tracing::info!(directory = %directory.display(), "created a CA for clients on this machine");
     Ok(Issuer::new(params, key))
 }
 

@@ -47,11 +47,11 @@ pub enum MaterialError {
     #[error("the certificate cannot be used")]
     Peer(#[source] PeerNameError),
     /// An authority's certificate cannot be read.
-    #[error("the authorities cannot be used: {0}")]
+    #[error("the CA certificates cannot be used: {0}")]
     Authorities(#[source] rustls::Error),
     /// The certificate is expired, signed by another authority, or not for TLS servers and clients.
     #[error(
-        "the certificate is not signed by the given authorities, is not valid now, or is not for both server and client authentication: {0}"
+        "the certificate is not signed by the given CAs, is not valid now, or is not for both server and client authentication: {0}"
     )]
     Untrusted(#[source] rustls::Error),
     #[error("a key cannot be generated: {0}")]

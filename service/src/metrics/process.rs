@@ -20,7 +20,7 @@ pub(super) struct ProcessCollector;
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         if let Some(stat) = Stat::read() {
-            let help = "Processor time used, user and system";
+            let help = "CPU time used, user and system";
             let cpu = ConstCounter::new(stat.cpu_seconds);
             add(&mut encoder, "process_cpu_seconds", help, &cpu)?;
             if let Some(start) = stat.start_seconds() {
@@ -43,7 +43,7 @@ impl Collector for ProcessCollector {
             ("process_open_fds", "Open file descriptors", open_files()),
             (
                 "process_max_fds",
-                "Most file descriptors allowed",
+                "Maximum number of open file descriptors",
                 max_files(),
             ),
         ] {

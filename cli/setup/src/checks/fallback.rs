@@ -45,7 +45,7 @@ struct FallbackCheck {
     description: &'static str,
 }
 
-/// Checks containerd's host files that name the mirror, including those written by hand.
+/// Checks containerd's hosts.toml files that name the mirror, including those written by hand.
 fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackCheck {
     let mut checked = FallbackCheck {
         description: "without the mirror it goes on to the registry itself, request by request",
@@ -74,7 +74,7 @@ fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Fallbac
     checked
 }
 
-/// Whether a host file names the mirror, and what is wrong with how it does.
+/// Whether a hosts.toml names the mirror, and what is wrong with how it does.
 fn misconfiguration(table: &Table, mirror: &str) -> (bool, Option<(&'static str, &'static str)>) {
     let server = table.get("server").and_then(Value::as_str);
     if server.is_some_and(|server| address(server) == mirror) {
@@ -103,7 +103,7 @@ fn misconfiguration(table: &Table, mirror: &str) -> (bool, Option<(&'static str,
         if host.get("skip_verify").and_then(Value::as_bool) == Some(true) {
             let misconfiguration = (
                 "has `skip_verify` for the mirror: any process that takes its port is trusted",
-                "pin the mirror's authority instead: `darner setup --tls`",
+                "pin the mirror's CA instead: `darner setup --tls`",
             );
             return (true, Some(misconfiguration));
         }
@@ -122,11 +122,11 @@ fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackChe
         ..FallbackCheck::default()
     };
     if docker::trusts_any_hub(view.host, found.version()) {
-        let found = "has a mirror whose certificate Docker does not check, and there is no host file for Docker \
+        let found = "has a mirror whose certificate Docker does not check, and there is no hosts.toml for Docker \
                      Hub: Docker 28 and later then accept any certificate, and plain HTTP, for Docker Hub itself";
         checked.broken.push(
             Finding::failure("tls", docker::FILE, found)
-                .fix("`darner setup docker`, which writes that host file; or remove the mirror"),
+                .fix("`darner setup docker`, which writes that hosts.toml; or remove the mirror"),
         );
     }
     checked

@@ -78,8 +78,12 @@ fn check_parallel(host: &HostRoot, proxy: Option<SocketAddr>) -> Finding {
             "pulls in parallel through the mirror's proxy",
         )
     } else {
-        Finding::warning(CHECK, "soci", "bypasses the mirror: it pulls in parallel, directly from the registry")
-            .fix("set up [proxy] with an authority, and name it in HTTPS_PROXY of soci-snapshotter.service")
+        Finding::warning(
+            CHECK,
+            "soci",
+            "bypasses the mirror: it pulls in parallel, directly from the registry",
+        )
+        .fix("set up [proxy] with a CA, and name it in HTTPS_PROXY of soci-snapshotter.service")
     }
 }
 

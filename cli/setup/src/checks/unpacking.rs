@@ -24,7 +24,7 @@ pub fn suggest_fast_unpack(host: &HostRoot, fix: &str) -> Option<Finding> {
 fn possible_gains(host: &HostRoot, version: ProgramVersion) -> Vec<Finding> {
     let mut findings = Vec::new();
     if version.is_at_least(2, 0) && host.program("igzip").is_none() {
-        let found = "would unpack layers with about an eighth less processor time if it had igzip";
+        let found = "would unpack layers with about an eighth less CPU time if it had igzip";
         findings
             .push(Finding::note(CHECK, "containerd", found).fix(
                 "install igzip, which Debian has in the package isal, and restart containerd",

@@ -221,7 +221,7 @@ pub(crate) fn with_credentials(text: &str) -> Result<Vec<String>, EditError> {
     })
 }
 
-/// The registries with credentials or TLS settings. k3s writes host files for them, which take
+/// The registries with credentials or TLS settings. k3s writes hosts.toml files for them, which take
 /// precedence over the one for every registry.
 pub(crate) fn configured(text: &str) -> Result<Vec<String>, EditError> {
     names(text, CONFIGS, |settings| {

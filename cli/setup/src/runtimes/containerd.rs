@@ -1,5 +1,5 @@
-//! containerd: writes a host file for every registry, and the key in containerd's configuration
-//! that makes it read host files.
+//! containerd: writes a hosts.toml for every registry, and the key in containerd's configuration
+//! that makes it read hosts.toml files.
 //!
 //! A directory with entries of other programs is used only if containerd reads it already: otherwise these entries would
 //! start or cease to apply.
@@ -30,16 +30,16 @@ mod settings;
 
 /// The runtime's name in the journal and in JSON output.
 pub(super) const NAME: &str = "containerd";
-/// The host file's name in the directory of a registry.
+/// The hosts.toml's name in the directory of a registry.
 pub(crate) const HOSTS_FILE: &str = "hosts.toml";
-/// The customary directory of host files.
+/// The customary directory of hosts.toml files.
 const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
 pub(crate) const DOCKER_CERTS_DIR: &str = "/etc/docker/certs.d";
 
-/// The advice if containerd does not read the mirror's host file.
+/// The advice if containerd does not read the mirror's hosts.toml.
 const SET_UP: &str = "`darner setup containerd`, and restart containerd";
-/// The advice if other host files bypass the mirror.
+/// The advice if other hosts.toml files bypass the mirror.
 const ADOPT: &str = "`darner setup containerd --adopt`";
 /// Registries that a message lists by name.
 const MAX_NAMED: usize = 2;
@@ -66,7 +66,7 @@ pub(super) fn targets(
             .find(|directory| !foreign(view, directory).is_empty())
         {
             targets.notes.push(format!(
-                "nothing is written, since a host file for every registry would take precedence over those in {}",
+                "nothing is written, since a hosts.toml for every registry would take precedence over those in {}",
                 directory.display()
             ));
             return Ok(targets);
@@ -80,7 +80,7 @@ pub(super) fn targets(
         targets.files.extend(keys(&settings, &hosts_dir, options)?);
         hosts_dir
     };
-    // The host files refer to it.
+    // The hosts.toml files refer to it.
     let ca = options.ca_in(&hosts_dir);
     let planner = HostFilePlanner {
         view,
@@ -112,7 +112,7 @@ pub(super) fn targets(
     Ok(targets)
 }
 
-/// The directories of host files that the settings in `config` name, or else the customary ones.
+/// The directories of hosts.toml files that the settings in `config` name, or else the customary ones.
 pub(crate) fn config_path(host: &HostRoot, config: &Path) -> Vec<HostsRoot> {
     let settings = ContainerdSettings::read_from(config, host, None, |path| Ok(host.text(path)));
     let directories = settings.map(|settings| settings.most_directories());
@@ -132,7 +132,7 @@ pub(crate) fn config_files(host: &HostRoot, config: &Path) -> Vec<PathBuf> {
     files.into_inner()
 }
 
-/// The one directory of host files that containerd reads now, or will read.
+/// The one directory of hosts.toml files that containerd reads now, or will read.
 fn choose_hosts_dir(
     view: HostView<'_>,
     settings: &ContainerdSettings,
@@ -167,8 +167,8 @@ fn choose_hosts_dir(
                 "its `config_path` is not set"
             };
             Err(refused(format!(
-                "{why}. The mirror needs a single directory, with which other host files would apply than now: there are \
-                 some in {}, for {}. Set `config_path` to the directory whose host files should apply, restart \
+                "{why}. The mirror needs a single directory, with which other hosts.toml files would apply than now: there are \
+                 some in {}, for {}. Set `config_path` to the directory whose hosts.toml files should apply, restart \
                  containerd, and run this again",
                 directory.display(),
                 names.join(", ")
@@ -193,7 +193,7 @@ fn current_settings(
     ContainerdSettings::read(view.host, version, |path| Ok(view.host.text(path)))
 }
 
-/// The changes that make containerd read host files in `hosts_dir`, and discard layers if `options` ask for that.
+/// The changes that make containerd read hosts.toml files in `hosts_dir`, and discard layers if `options` ask for that.
 fn keys(
     settings: &ContainerdSettings,
     hosts_dir: &Path,
@@ -282,7 +282,7 @@ pub(super) fn check(
     )
 }
 
-/// The directory in which containerd looks for host files at present.
+/// The directory in which containerd looks for hosts.toml files at present.
 pub(crate) fn host_directory(view: HostView<'_>, version: Option<&ProgramVersion>) -> PathBuf {
     let directories = current_settings(view, version).and_then(|settings| settings.directories());
     or_default(directories.unwrap_or_default()).swap_remove(0)
@@ -391,7 +391,7 @@ fn obstacle_to_adoption(
     left.find_map(|(directory, obstacle)| (directory.registry == registry).then_some(obstacle))
 }
 
-/// A host file of `darner setup` that names other certificates than are beside it now.
+/// A hosts.toml of `darner setup` that names other certificates than are beside it now.
 fn outdated_file(view: HostView<'_>) -> Option<&PathBuf> {
     let own = view.journal.files.iter().filter(|(path, entry)| {
         entry.runtime == NAME && entry.original.is_none() && path.ends_with(HOSTS_FILE)
@@ -406,7 +406,7 @@ fn outdated_file(view: HostView<'_>) -> Option<&PathBuf> {
     })
 }
 
-/// Why containerd does not load its CRI plugin, or does not read darner's host files, and what to
+/// Why containerd does not load its CRI plugin, or does not read darner's hosts.toml files, and what to
 /// do about it.
 pub(crate) fn fault(
     view: HostView<'_>,
@@ -432,7 +432,7 @@ pub(crate) fn fault(
     let without = without.directories().ok()?;
     if without.len() == 1 && without != directories {
         let found = format!(
-            "does not read the host files in {}, since `darner setup` has set another `config_path`",
+            "does not read the hosts.toml files in {}, since `darner setup` has set another `config_path`",
             without[0].display()
         );
         return Some((found, SET_UP));

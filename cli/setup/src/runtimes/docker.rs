@@ -5,7 +5,7 @@
 //! - Host files in `certs.d`, in containerd's format, name mirrors for each registry. Docker 28 and
 //!   later use them for `docker build` and for pulls into containerd's image store.
 //!
-//! **Docker Hub always gets a host file**, whatever the version. Without one, Docker 28 and later
+//! **Docker Hub always gets a hosts.toml**, whatever the version. Without one, Docker 28 and later
 //! use the same HTTP client for Docker Hub as for its mirrors. That client accepts any certificate
 //! if a mirror is on the loopback interface, and so also accepts any certificate for Docker Hub.
 //!
@@ -33,7 +33,7 @@ pub(crate) const FILE: &str = "/etc/docker/daemon.json";
 const HUB: &str = "docker.io";
 
 /// The proxy would do too. But it needs an authority for each registry and a restart of dockerd, and all pulls fail while it is down.
-const PRIVATE_IMAGES: &str = r#"with containerd's image store Docker gives a mirror no login, and pulls private images directly.
+const PRIVATE_IMAGES: &str = r#"with containerd's image store Docker sends a mirror no credentials, and pulls private images directly.
 To share them, add this with your own names to the settings of each host's mirror, and restart it.
 Every user of the host can then read those repositories, so take an account that reads nothing else.
   [[upstream]]
@@ -155,7 +155,7 @@ pub(super) fn targets(
     }
     targets.notes.extend(skipped_mirrors(&settings, options));
     if has_key {
-        // Last, because it must not apply without the host file.
+        // Last, because it must not apply without the hosts.toml.
         targets.files.push(TargetFile {
             path: PathBuf::from(FILE),
             edit: Edit::DaemonJson,
@@ -168,7 +168,7 @@ pub(super) fn targets(
     Ok(targets)
 }
 
-/// The registries that get host files. There is no file for every registry (`_default`), because
+/// The registries that get hosts.toml files. There is no file for every registry (`_default`), because
 /// with one Docker ignores `insecure-registries` and cannot pull from registries with plain HTTP.
 fn names<'a>(options: &'a SetupOptions, version: Option<&ProgramVersion>) -> Vec<&'a str> {
     let mut names = options.names(KNOWN.iter().map(|(name, _)| *name));
@@ -198,7 +198,7 @@ fn of_host_files(hosts: Vec<(&str, HostFile)>) -> RuntimePlan {
     if !insecure.is_empty() {
         targets.notes.push(format!(
             "these do not use the mirror, since Docker ignores `insecure-registries` for registries with a \
-             host file: {}",
+             hosts.toml: {}",
             insecure.join(", ")
         ));
     }

@@ -1,4 +1,4 @@
-//! k3s and RKE2, which generate the host files of their built-in containerd from a file of their
+//! k3s and RKE2, which generate the hosts.toml files of their built-in containerd from a file of their
 //! own.
 //!
 //! The runtime is refused with `disable-default-registry-endpoint`, since nothing could be pulled while the mirror is down,
@@ -253,7 +253,7 @@ fn program(directory: &Path) -> &str {
 }
 
 /// Whether the registry inside k3s or RKE2 is enabled. Agents learn that from their server, and
-/// then have a host file for it. Before the first start, entries without endpoints show it: they have no other use.
+/// then have a hosts.toml for it. Before the first start, entries without endpoints show it: they have no other use.
 fn shares(host: &HostRoot, directory: &Path, registries: &str) -> bool {
     let hosts = data_directory(host, directory).join("agent/etc/containerd/certs.d");
     let files = host.list(&hosts).into_iter();

@@ -36,7 +36,7 @@ const V2_EMPTY_KEY: &str = r#"version = 2
         User-Agent = ["house"]
 "#;
 
-/// containerd that reads host files already.
+/// containerd that reads hosts.toml files already.
 pub(super) const WITH_HOSTS: &str = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  config_path = \"/etc/containerd/certs.d\"\n";
 
 const V3: &str = r#"version = 3

@@ -11,7 +11,7 @@ const DROP_IN: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 
 const THEIR_HOSTS: &str = "[host.\"https://registry-1.docker.io\"]\nca = \"/etc/ssl/proxy.pem\"\n";
 
-/// A host with an authority for Docker Hub, and a directory without a host file for quay.io.
+/// A host with an authority for Docker Hub, and a directory without a hosts.toml for quay.io.
 const WITH_DIRECTORIES: Files = &[
     ("/etc/containerd/config.toml", WITH_HOSTS),
     (HUB, THEIR_HOSTS),

@@ -1,12 +1,12 @@
 //! The registries that k3s and RKE2 pull through the mirror, according to the way in which k3s
-//! creates containerd's host files (`getHostConfigs`).
+//! creates containerd's hosts.toml files (`getHostConfigs`).
 
 use super::super::edit::yaml;
 use super::*;
 
 const FILE: &str = "/etc/rancher/k3s/registries.yaml";
 
-/// The text of a file, and the directories of host files that k3s creates for it after `setup`,
+/// The text of a file, and the directories of hosts.toml files that k3s creates for it after `setup`,
 /// each with its first endpoint. containerd uses `_default` only for registries without a
 /// directory.
 const SAMPLES: &[(&str, &[(&str, &str)])] = &[

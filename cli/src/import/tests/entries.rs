@@ -152,11 +152,19 @@ fn the_last_entry_gets_a_tag_unless_it_is_pinned_or_lacks_a_platform() {
     check(with("app", "r.example/app:1"), &["app:1 3"]);
     check(
         with("new", "r.example/app:1"),
-        &["app:1 3", &format!("app@{old} 3"), &format!("means {new}")],
+        &[
+            "app:1 3",
+            &format!("app@{old} 3"),
+            &format!("resolves to {new}"),
+        ],
     );
     check(
         with("new", &format!("r.example/app:1@{new}")),
-        &["app:1 3", &format!("app@{new} 3"), &format!("means {old}")],
+        &[
+            "app:1 3",
+            &format!("app@{new} 3"),
+            &format!("resolves to {old}"),
+        ],
     );
     check(
         with("arm64", "r.example/app:1"),

@@ -10,7 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::oci::ImageName;
 
-/// The pod's sidecar writes the host file after the mirror has started.
+/// The pod's sidecar writes the hosts.toml after the mirror has started.
 const SIDECAR_TIME: Duration = Duration::from_secs(15);
 /// The longest time from a pull's request to the mirror until the runtime has stored the manifest.
 const MANIFEST_TIME: Duration = Duration::from_secs(120);

@@ -326,7 +326,7 @@ fn rotating_the_authority_fails_no_pull() {
 fn trusts(process: &Darner, authorities: u64) -> bool {
     messages(&process.output()).any(|message| {
         let fields = message.get("fields").unwrap_or(&message);
-        field(&message, "message") == Some("trusted authorities and revocations updated")
+        field(&message, "message") == Some("trusted CAs and revocations updated")
             && fields
                 .get("authorities")
                 .and_then(serde_json::Value::as_u64)

@@ -68,7 +68,7 @@ fn a_pod_shares_public_images_with_its_node_also_in_an_outage() {
         upstream.guard(TestUpstreamAuth::Bearer(None));
         let image = &scene.images().tiny;
         let (node, runtime, pod) = start(scene, settings(scene, &upstream)?).await?;
-        // With the host file of a node of kind.
+        // With the hosts.toml of a node of kind.
         let containerd = Containerd::start(scene, "kind", &node.url("pods")?).await?;
         containerd.pull(&image.reference(NAME)).await?;
         runtime.pull(image).await?;

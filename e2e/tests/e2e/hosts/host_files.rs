@@ -1,4 +1,4 @@
-//! The host files of a mirror's pod change neither which hosts containerd asks nor what it trusts, and the mirror takes its
+//! The hosts.toml files of a mirror's pod change neither which hosts containerd asks nor what it trusts, and the mirror takes its
 //! authorities from the node's own files.
 
 use std::fs;

@@ -64,7 +64,7 @@ fn a_host_file_that_is_removed_is_written_again() {
         let _maintainer = TestProcess::start("keeper", command, &scene.path("keeper.log"))?;
         fs::remove_dir_all(directory.join("_default"))?;
         let file = directory.join("_default/hosts.toml");
-        wait::until_true("the host file", || file.exists()).await?;
+        wait::until_true("the hosts.toml", || file.exists()).await?;
         let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)

@@ -19,7 +19,7 @@ use darner_e2e::{machine, process};
 use toml::{Table, Value};
 
 const HUB: &str = "docker.io";
-/// A registry that can be pulled from only by a host file of its own.
+/// A registry that can be pulled from only by a hosts.toml of its own.
 const PRIVATE_REGISTRY: &str = "house.test:8443";
 const CRI: &str = "[plugins.\"io.containerd.grpc.v1.cri\"]";
 const REGISTRY: &str = "[plugins.\"io.containerd.grpc.v1.cri\".registry]";
@@ -31,11 +31,11 @@ enum Sample {
     Plain,
     /// As Docker's package has it, with the CRI plugin switched on.
     WithoutVersion,
-    /// With host files, and a drop-in such as NVIDIA's.
+    /// With hosts.toml files, and a drop-in such as NVIDIA's.
     DropIn,
-    /// With mirrors in the form from before host files, and a drop-in.
+    /// With mirrors in the form from before hosts.toml files, and a drop-in.
     OldMirrors,
-    /// With two directories of host files.
+    /// With two directories of hosts.toml files.
     TwoDirectories,
     /// With a drop-in that is not imported.
     Unimported,

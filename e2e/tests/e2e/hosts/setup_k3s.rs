@@ -1,4 +1,4 @@
-//! k3s after `darner setup`: containerd with the host files that k3s makes of its registries.yaml asks the mirror, and
+//! k3s after `darner setup`: containerd with the hosts.toml files that k3s makes of its registries.yaml asks the mirror, and
 //! without it the registry.
 
 use std::fs;
@@ -11,7 +11,7 @@ use darner_e2e::cluster::start_up;
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{darner, process, scene};
 
-/// Writes the host file of a registry as k3s 1.35 does, for an entry with one endpoint.
+/// Writes the hosts.toml of a registry as k3s 1.35 does, for an entry with one endpoint.
 fn write(hosts: &Path, registry: &str, server: &str, endpoint: &str) -> Result<()> {
     let directory = hosts.join(registry);
     fs::create_dir_all(&directory)?;

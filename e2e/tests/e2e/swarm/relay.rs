@@ -1,4 +1,4 @@
-//! Sites behind slow links read through a relay: each layer leaves the registry once, and only its changes cross a link.
+//! Edge sites behind slow links read through a relay: each layer leaves the registry once, and only its changes cross a link.
 
 use std::fs;
 use std::path::PathBuf;

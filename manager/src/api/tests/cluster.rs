@@ -76,7 +76,7 @@ async fn the_overview_adds_up_what_nodes_count() {
     counters.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
     let shortcoming = Shortcoming {
         part: "runtime".to_owned(),
-        reason: "no host file".to_owned(),
+        reason: "no hosts.toml".to_owned(),
     };
     counters.report_shortcomings(key("m", MemberRole::Mirror), vec![shortcoming]);
     let overview = get(&fixture, "/api/v1/overview").await;
@@ -102,7 +102,7 @@ async fn the_overview_adds_up_what_nodes_count() {
         "INSECURE",
         "no scheduler",
         "the rate limit of docker.io is used up until 14:05 UTC",
-        "m: no host file",
+        "m: no hosts.toml",
     ] {
         assert!(remarks.contains(remark), "{remark}: {remarks}");
     }
@@ -114,7 +114,7 @@ async fn the_overview_adds_up_what_nodes_count() {
     }]);
     assert_eq!(upstreams["items"], expected);
 
-    let shortcoming = json!([{ "part": "runtime", "reason": "no host file" }]);
+    let shortcoming = json!([{ "part": "runtime", "reason": "no hosts.toml" }]);
     assert_eq!(
         get(&fixture, "/api/v1/nodes/m").await["degraded"],
         shortcoming

@@ -11,7 +11,7 @@ const INTERVAL: u64 = 10_000;
 
 struct PinnedCluster {
     board: PinBoard,
-    /// What the tag means.
+    /// What the tag resolves to.
     pushed: Digest,
     /// Only kubelets can read the image.
     is_private: bool,

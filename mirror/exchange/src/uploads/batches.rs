@@ -1,6 +1,6 @@
 //! Announces a node's new pieces to each child in batches.
 //!
-//! An announcement costs both nodes a packet and a wake-up, and those to all children cost a fifth of the processor time
+//! An announcement costs both nodes a packet and a wake-up, and those to all children cost a fifth of the CPU time
 //! of a pull. A node passes on each piece about once, so few children need to know of it at once. The children take
 //! turns: each new piece completes the batch of every fourth child.
 

@@ -1,4 +1,4 @@
-//! Exchanges the logins that clients give the mirror for the registries' own credentials.
+//! Exchanges the credentials that clients give the mirror for the registries' own credentials.
 //!
 //! The mirror signs in when the client itself would have: once for each token that the client fetches. So a changed password or
 //! permission counts as soon as it would without a mirror. A login is kept only for [renewal](super::renewal).

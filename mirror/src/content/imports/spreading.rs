@@ -1,6 +1,6 @@
 //! Brings the list of imported images to this node, and without a manager to the others.
 //!
-//! An import decides what a tag means. So a node that has a manager takes names from no other process, and one compromised
+//! An import decides what a tag resolves to. So a node that has a manager takes names from no other process, and one compromised
 //! node cannot change them: what it sends stays unconfirmed. Without a manager all members are trusted alike.
 
 use std::time::Duration;

@@ -370,7 +370,7 @@ impl Records {
         );
     }
 
-    /// Records what a tag means, unless a newer record exists.
+    /// Records what a tag resolves to, unless a newer record exists.
     pub(super) fn keep_tag(
         &self,
         repository: &Repository,

@@ -40,7 +40,7 @@ impl Preheater {
         }
     }
 
-    /// What a tag means now; `None` if the registry has no such tag.
+    /// What a tag resolves to now; `None` if the registry has no such tag.
     pub(super) async fn check_tag(
         &self,
         image: &ImageName,

@@ -45,7 +45,7 @@ pub enum InterceptError {
     #[error("[proxy] ca_certificate is not one certificate in PEM form")]
     Certificate,
     #[error(
-        "[proxy] ca_certificate is not that of an authority: it must be allowed to sign other certificates"
+        "[proxy] ca_certificate is not that of a CA: it must be allowed to sign other certificates"
     )]
     NoAuthority,
     #[error(

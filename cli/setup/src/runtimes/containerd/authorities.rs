@@ -48,7 +48,7 @@ pub struct ContainerdAuthorities {
 }
 
 impl AuthorityList {
-    /// Leaves out what cannot be read. Absolute paths in host files are those of `node`.
+    /// Leaves out what cannot be read. Absolute paths in hosts.toml files are those of `node`.
     pub(crate) fn read(node: &HostRoot, roots: &[HostsRoot]) -> Self {
         let directories = in_effect(roots.iter().map(HostsRoot::directories));
         Self(

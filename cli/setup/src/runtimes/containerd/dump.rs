@@ -14,7 +14,7 @@ use crate::plan::{FilePlan, HostView, PlanError};
 /// The plugins with `registry` settings, in containerd 1.x and 2.x.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// Checks that with `plan` containerd reads host files in `directory`, that it discards unpacked
+/// Checks that with `plan` containerd reads hosts.toml files in `directory`, that it discards unpacked
 /// layers if it is to, and that no other setting changes.
 pub(super) fn check(
     view: HostView<'_>,
@@ -41,7 +41,7 @@ pub(super) fn check(
     let (mut after, found) = dump(ContainerdSettings::read(view.host, version, planned)?)?;
     if Path::new(&found) != directory {
         return Err(refused(format!(
-            "`containerd config dump` shows that containerd would read host files in {found:?}, not in {}; set \
+            "`containerd config dump` shows that containerd would read hosts.toml files in {found:?}, not in {}; set \
              `config_path` by hand, and run this again",
             directory.display()
         )));
@@ -80,7 +80,7 @@ fn take_discard(dump: &mut Table, version: Option<&ProgramVersion>) -> bool {
     (if is_v2 { late } else { early }) == Some(true.into())
 }
 
-/// The configuration that containerd prints without the directory of host files, and that
+/// The configuration that containerd prints without the directory of hosts.toml files, and that
 /// directory.
 fn dump(
     program: &Path,

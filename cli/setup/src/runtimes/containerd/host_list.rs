@@ -265,7 +265,7 @@ impl HostList {
         self
     }
 
-    /// The text of a host file with the tables `first` before these hosts.
+    /// The text of a hosts.toml with the tables `first` before these hosts.
     pub(crate) fn text(&self, first: &str) -> String {
         let server = self
             .server

@@ -34,7 +34,7 @@ const DISCARD_OF_IMAGES: &edit::Path = &["plugins", IMAGES];
 /// A setting that darner changes, with its new value.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ContainerdKey<'a> {
-    /// The directory of host files.
+    /// The directory of hosts.toml files.
     ConfigPath(&'a str),
     DiscardUnpackedLayers(bool),
 }
@@ -309,7 +309,7 @@ impl ContainerdSettings {
         ))
     }
 
-    /// The directories of host files in their order; none if they are not configured.
+    /// The directories of hosts.toml files in their order; none if they are not configured.
     pub(super) fn directories(&self) -> Result<Vec<PathBuf>, PlanError> {
         let registry = self.registry()?;
         let path = registry.get("config_path").and_then(Value::as_str);
@@ -357,7 +357,7 @@ impl ContainerdSettings {
     }
 
     /// The setting, if any, that keeps the CRI plugin from loading once there is a directory of
-    /// host files.
+    /// hosts.toml files.
     pub(super) fn excluding(&self) -> Result<Option<&'static str>, PlanError> {
         let registry = self.registry()?;
         let configs = section(&registry, "configs");

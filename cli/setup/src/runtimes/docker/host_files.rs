@@ -1,4 +1,4 @@
-//! Docker's host files: they name the mirror first, then all hosts that Docker would use for the
+//! Docker's hosts.toml files: they name the mirror first, then all hosts that Docker would use for the
 //! registry without the file.
 
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use crate::plan::{Edit, HostView, OURS, PlanError, TargetFile};
 use crate::runtimes::containerd::HOSTS_FILE;
 use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
 
-/// Certificates and host files by registry.
+/// Certificates and hosts.toml files by registry.
 pub(super) const DIRECTORY: &str = "/etc/docker/certs.d";
 
-/// How to treat the host file of a registry.
+/// How to treat the hosts.toml of a registry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HostFile {
     Write(TargetFile),
@@ -48,7 +48,7 @@ impl HostFile {
     }
 }
 
-/// Decides how to treat the host file of the registry `name`.
+/// Decides how to treat the hosts.toml of the registry `name`.
 pub(super) fn plan(
     view: HostView<'_>,
     options: &SetupOptions,
@@ -123,7 +123,7 @@ pub(super) fn names_hosts(text: &str) -> bool {
     hosts.is_some_and(|hosts| !hosts.is_empty())
 }
 
-/// The directories in which Docker looks for the host file of a registry; it uses the first that
+/// The directories in which Docker looks for the hosts.toml of a registry; it uses the first that
 /// exists.
 fn directories(name: &str) -> Vec<PathBuf> {
     let with_port = name.rsplit_once(':');
@@ -133,7 +133,7 @@ fn directories(name: &str) -> Vec<PathBuf> {
     names.map(|name| Path::new(DIRECTORY).join(name)).collect()
 }
 
-/// Whether a directory exists and contains more than a host file that darner created.
+/// Whether a directory exists and contains more than a hosts.toml that darner created.
 fn is_foreign(view: HostView<'_>, directory: &Path) -> bool {
     let entry = view.journal.files.get(&directory.join(HOSTS_FILE));
     let was_made =
@@ -143,7 +143,7 @@ fn is_foreign(view: HostView<'_>, directory: &Path) -> bool {
     view.host.exists(directory) && !has_only_ours
 }
 
-/// The text of a new host file. Because of the file, Docker ignores `registry-mirrors` and the
+/// The text of a new hosts.toml. Because of the file, Docker ignores `registry-mirrors` and the
 /// certificates in the registry's directory, so the file names both.
 fn text(
     settings: &DockerSettings,
@@ -176,7 +176,7 @@ fn other_mirror(settings: &DockerSettings, mirror: &str, certificates: &str) -> 
     Some(table)
 }
 
-/// The certificates in a directory, in the form of a host file.
+/// The certificates in a directory, in the form of a hosts.toml.
 fn certificates(host: &HostRoot, directory: &Path) -> String {
     HostList::of_certificates(&host.list(directory))
         .moved_from(directory)
