@@ -201,7 +201,7 @@ struct VerifyBlobReport {
     held: Option<VerifiedBlobHolders>,
 }
 
-/// The holders of a blob, as `mirror/src/frontends/registry/holders.rs` says it.
+/// The holders of a blob, as `mirror/registry/src/holders.rs` says it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct VerifiedBlobHolders {
     /// This node's own mirror.

@@ -6,8 +6,29 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use darner_mirror_content::repair::Repair;
+use darner_mirror_content::{ContentService, PrivateContent};
+use darner_mirror_download::buffers::Buffers;
+use darner_mirror_download::metrics::DownloadMetrics;
+use darner_mirror_download::sharing::offers::PrivateOffers;
+use darner_mirror_download::{DownloadDependencies, Downloads, StoreKind};
+use darner_mirror_files::proxy::ProxyError;
+use darner_mirror_files::service::FileService;
 use darner_mirror_http::{HttpListener, ListenMetrics};
+use darner_mirror_imports::{
+    ImportReplicator, ImportService, ImportSpreader, ImportsFile, ImportsFileError, KnownImports,
+    listed_blobs,
+};
 use darner_mirror_limits::bandwidth::Bandwidth;
+use darner_mirror_peers::PiecesMetrics;
+use darner_mirror_records::PullRecorder;
+use darner_mirror_registry::{RegistryError, RuntimeRequests};
+use darner_mirror_relay::bases::SiteBases;
+use darner_mirror_relay::client::RelayClient;
+use darner_mirror_relay::source::SiteRelay;
+use darner_mirror_resolve::access::RandomKeyError;
+use darner_mirror_resolve::blocked::Blocklist;
+use darner_mirror_resolve::names::Resolver;
 use darner_mirror_store::{ContentStore, ScrubSchedule, StoreError, StoreOptions};
 use darner_mirror_swarm::{PeerError, Peers, PortCheck, SwarmHandle};
 use darner_mirror_upstream::{RuntimeAuthorities, UpstreamError, Upstreams};
@@ -29,34 +50,13 @@ use darner_service_kubernetes::NodeCordon;
 use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 
-use crate::content::access::RandomKeyError;
-use crate::content::bases::SiteBases;
-use crate::content::blocked::Blocklist;
-use crate::content::downloads::buffers::Buffers;
-use crate::content::downloads::metrics::DownloadMetrics;
-use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
-use crate::content::files::FileService;
-use crate::content::holdings::{HeldImagesReporter, StoreScanner};
-use crate::content::imports::{
-    ImportReplicator, ImportService, ImportSpreader, ImportsFile, ImportsFileError, KnownImports,
-    listed_blobs,
-};
-use crate::content::names::Resolver;
-use crate::content::pulls::PullRecorder;
-use crate::content::relayed::SiteRelay;
-use crate::content::removal::Remover;
-use crate::content::repair::Repair;
-use crate::content::runtime::RuntimeContent;
-use crate::content::runtime::images::RuntimeImageList;
-use crate::content::service::{ContentService, PrivateContent};
-use crate::content::sharing::offers::PrivateOffers;
 use crate::control::figures;
+use crate::control::holdings::{HeldImagesReporter, StoreScanner};
 use crate::control::preheat::Preheater;
+use crate::control::removal::Remover;
 use crate::control::rules::AppliedRules;
-use crate::frontends::peers::PiecesMetrics;
-use crate::frontends::proxy::ProxyError;
-use crate::frontends::registry::{RegistryError, RuntimeRequests};
-use crate::relay::RelayClient;
+use crate::runtime::RuntimeContent;
+use crate::runtime::images::RuntimeImageList;
 use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
 
 mod check;

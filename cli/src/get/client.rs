@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use darner_mirror::frontends::files::local;
+use darner_mirror_files::local;
 use darner_mirror_upstream::settled_date;
 use darner_proto::digest::Digest;
 use darner_proto::link::next_target;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::pin::pin;
 
-use darner_mirror::content::imports::{IMPORTS_FILE, ImportsFile};
+use darner_mirror_imports::{IMPORTS_FILE, ImportsFile};
 use darner_service::config::ProcessCommand;
 use darner_service::settings::Settings;
 use darner_service_kubernetes::DaemonSet;

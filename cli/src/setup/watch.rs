@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror::frontends::registry::RuntimeRequests;
+use darner_mirror_registry::RuntimeRequests;
 use darner_proto::id::Role;
 use darner_service::health::ProcessHealth;
 use darner_service::settings::Settings;

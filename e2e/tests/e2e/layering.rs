@@ -1,7 +1,6 @@
-//! The layout rules that the compiler does not hold: which modules of a crate may use each other or an outside library, and
-//! what a pure module may use. Between crates, their manifests decide.
+//! The layout rules that the compiler does not hold: which dependencies a manifest may name, which modules may use an outside
+//! library, and what a pure module may use.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,50 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::machine;
 
-/// The mirror's layers: each uses only those after it.
-const LAYERS: [&str; 5] = ["server", "control", "frontends", "content", "relay"];
-
-/// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
-/// by the two that route, by fast unpacking, and by the models for what only the hub can answer.
-const FRONT_ENDS: [(&str, &[&str]); 13] = [
-    (
-        "clients",
-        &[
-            "registry",
-            "models",
-            "files",
-            "records",
-            "imports",
-            "diagnosis",
-            "fast_unpack",
-        ],
-    ),
-    ("fast_unpack", &["registry"]),
-    // Only for their refusals and the operator's token.
-    ("imports", &["files", "records"]),
-    ("diagnosis", &["files", "records"]),
-    // Only for its refusals and its check of the host name.
-    ("records", &["files"]),
-    ("proxy", &["registry", "files"]),
-    ("models", &["files"]),
-    ("registry", &[]),
-    ("files", &[]),
-    ("peers", &[]),
-    ("sites", &[]),
-    ("accounting", &[]),
-    ("respond", &[]),
-];
-const SHARED_BY_FRONT_ENDS: [&str; 2] = ["accounting", "respond"];
-
-/// Decisions of the content service, and the only modules above it that may go past it: those that serve other nodes, or
-/// assemble the parts.
-const BEHIND_THE_SERVICE: [&str; 4] = [
-    "content::names::Resolver",
-    "content::access::grants",
-    "content::blocked",
-    "content::downloads::OpenedContent",
-];
-const PAST_THE_SERVICE: [&str; 2] = ["frontends::peers", "control::rules"];
+/// The front ends for clients that have no service of their own, and the crates that they must reach through `mirror/content`.
+const FRONT_ENDS: [&str; 3] = ["mirror/frontend", "mirror/registry", "mirror/extras/models"];
+const BEHIND_THE_SERVICE: [&str; 3] = ["mirror/resolve", "mirror/download", "mirror/store"];
 
 /// Outside libraries, and the modules that alone may use them within their crates.
 const OWNERS: [(&str, &[&str]); 8] = [
@@ -60,7 +18,6 @@ const OWNERS: [(&str, &[&str]); 8] = [
     (
         "axum",
         &[
-            "mirror/src/frontends",
             "manager/src/api",
             "manager/src/console",
             "manager/src/operations",
@@ -139,58 +96,39 @@ fn plain_cargo_test_selects_every_crate_of_the_product() -> Result<()> {
 }
 
 #[test]
-fn a_layer_of_the_mirror_uses_only_those_below_it() -> Result<()> {
-    let mut seen = BTreeSet::new();
-    for (path, text) in sources(&["mirror"])? {
-        let Some(layer) = LAYERS.iter().position(|layer| is_in(&path, layer)) else {
-            ensure!(
-                path.ends_with("src/lib.rs"),
-                "{} is in no layer",
-                path.display()
-            );
-            continue;
-        };
-        seen.insert(layer);
-        for used in crate_paths(&text) {
-            let below = LAYERS[layer..]
-                .iter()
-                .any(|below| starts_with(&used, below));
-            ensure!(below, "{} uses crate::{used}", path.display());
+fn the_pull_path_depends_on_no_extra() -> Result<()> {
+    let is_extra = |member: &String| member.starts_with("mirror/extras/");
+    ensure!(dependencies("mirror")?.iter().any(is_extra));
+    for member in listed_crates("members")? {
+        if member.starts_with("mirror/") && !is_extra(&member) {
+            let used = dependencies(&member)?;
+            ensure!(!used.iter().any(is_extra), "{member} uses {used:?}");
         }
     }
-    ensure!(seen.len() == LAYERS.len(), "only {seen:?} were found");
     Ok(())
 }
 
 #[test]
-fn front_ends_and_control_reach_content_only_through_the_service() -> Result<()> {
-    let mut seen = BTreeSet::new();
-    for (path, text) in sources(&["mirror"])? {
-        if !is_in(&path, "frontends") && !is_in(&path, "control") {
-            continue;
-        }
-        let is_own = |name: &str| is_in(&path, &format!("frontends::{name}"));
-        let mut allowed = Vec::new();
-        if let Some((name, others)) = FRONT_ENDS.iter().find(|(name, _)| is_own(name)) {
-            seen.insert(name);
-            allowed = [&[*name][..], others, &SHARED_BY_FRONT_ENDS].concat();
-        }
-        let may_go_past = PAST_THE_SERVICE.iter().any(|module| is_in(&path, module));
-        for used in crate_paths(&text) {
-            let front_end = used.strip_prefix("frontends::");
-            let is_allowed =
-                front_end.is_none_or(|used| allowed.iter().any(|name| starts_with(used, name)));
-            let is_behind = BEHIND_THE_SERVICE
-                .iter()
-                .any(|module| starts_with(&used, module));
+fn front_ends_reach_content_only_through_the_service() -> Result<()> {
+    for member in FRONT_ENDS {
+        for used in dependencies(member)? {
             ensure!(
-                is_allowed && (may_go_past || !is_behind),
-                "{} uses crate::{used}",
-                path.display()
+                !BEHIND_THE_SERVICE.contains(&used.as_str()),
+                "{member} uses {used}"
             );
         }
     }
-    ensure!(seen.len() == FRONT_ENDS.len(), "only {seen:?} were found");
+    // A descriptor is the permission to read, so only the two services make one.
+    for (path, text) in sources(&listed_crates("default-members")?)? {
+        let is_service = path.starts_with("mirror/content")
+            || module_of(&path).starts_with("mirror/extras/files/src/service");
+        let makes_one = text.contains("Descriptor::public(") || text.contains(".into_private()");
+        ensure!(
+            is_service || !makes_one,
+            "{} makes a descriptor",
+            path.display()
+        );
+    }
     Ok(())
 }
 
@@ -256,27 +194,10 @@ fn only_the_comment_of_a_module_makes_it_pure() {
 }
 
 #[test]
-fn the_scanner_finds_crate_paths_and_library_names() {
-    let text = "use crate::{store::Store, task};\n// crate::upstream\nuse crate::a::{b, c};\nfn f() { crate::swarm::g() }";
-    let found: Vec<_> = crate_paths(text).collect();
-    assert_eq!(found, ["store::Store", "task", "a::b", "a::c", "swarm::g"]);
+fn the_scanner_finds_library_names() {
     assert!(names("use axum::Router;", "axum"));
     assert!(names("let x: axum::Body;", "axum"));
     assert!(!names("// axum::Body\nuse axum_extra::X;", "axum"));
-    assert!(is_in(
-        Path::new("mirror/src/content/names/check.rs"),
-        "content::names"
-    ));
-    assert!(is_in(
-        Path::new("mirror/src/content/names.rs"),
-        "content::names"
-    ));
-    assert!(!is_in(
-        Path::new("mirror/src/content/namespace.rs"),
-        "content::names"
-    ));
-    assert!(starts_with("content::names::Resolver", "content::names"));
-    assert!(!starts_with("content::namespace", "content::names"));
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -287,6 +208,20 @@ fn read(path: &Path) -> Result<String> {
 fn listed_crates(list: &str) -> Result<Vec<String>> {
     let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
     Ok(root["workspace"][list].clone().try_into()?)
+}
+
+/// The folders of the crates in this workspace that a member's manifest names, except for its tests.
+fn dependencies(member: &str) -> Result<Vec<String>> {
+    let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
+    let own: toml::Table = read(&machine::workspace().join(member).join("Cargo.toml"))?.parse()?;
+    let names = own["dependencies"].as_table().context("no dependencies")?;
+    let folders = names.keys().filter_map(|name| {
+        root["workspace"]["dependencies"]
+            .get(name)?
+            .get("path")?
+            .as_str()
+    });
+    Ok(folders.map(str::to_owned).collect())
 }
 
 fn crate_of(path: &str) -> Option<&str> {
@@ -342,45 +277,9 @@ fn without_tests(text: &str) -> &str {
     &text[..end.unwrap_or(text.len())]
 }
 
-/// Whether a file of the mirror belongs to this module.
-fn is_in(path: &Path, module: &str) -> bool {
-    let module = Path::new("mirror/src").join(module.replace("::", "/"));
-    path.starts_with(&module) || path == module.with_extension("rs")
-}
-
-fn starts_with(path: &str, module: &str) -> bool {
-    let rest = path.strip_prefix(module);
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
-}
-
 fn code_lines(text: &str) -> impl Iterator<Item = &str> {
     text.lines()
         .map(|line| line.split("//").next().unwrap_or_default())
-}
-
-/// What follows `crate::` in the code, each part of a group by itself.
-fn crate_paths(text: &str) -> impl Iterator<Item = String> {
-    let code: String = code_lines(text).collect::<Vec<_>>().join("\n");
-    let mut paths = Vec::new();
-    for rest in code.split("crate::").skip(1) {
-        let (start, rest) = rest.split_at(rest.find(|c| !is_path(c)).unwrap_or(rest.len()));
-        match rest.strip_prefix('{') {
-            Some(group) => {
-                let group = group.split('}').next().unwrap_or_default();
-                let parts = group
-                    .split(',')
-                    .map(str::trim)
-                    .filter(|part| !part.is_empty());
-                paths.extend(parts.map(|part| format!("{start}{part}")));
-            }
-            None => paths.push(start.to_owned()),
-        }
-    }
-    paths.into_iter().filter(|path| !path.is_empty())
-}
-
-fn is_path(character: char) -> bool {
-    character.is_alphanumeric() || matches!(character, '_' | ':')
 }
 
 /// Whether the code names the library itself, not one whose name ends or begins alike.

@@ -22,7 +22,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_content::ContentService;
+use darner_mirror_files::service::FileService;
 use darner_mirror_limits::bandwidth::BandwidthLimit;
+use darner_mirror_records::PullRecorder;
 use darner_mirror_upstream::Upstreams;
 use darner_proto::preheat::{
     MAX_IN_TRANSFER, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderStage,
@@ -37,9 +40,6 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::content::files::FileService;
-use crate::content::pulls::PullRecorder;
-use crate::content::service::ContentService;
 use failure::PreheatError;
 use pins::PinnedContent;
 use record::PreheatRecord;

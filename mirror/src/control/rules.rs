@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use darner_mirror_limits::bandwidth::Bandwidth;
+use darner_mirror_resolve::blocked::Blocklist;
 use darner_mirror_upstream::Upstreams;
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
@@ -16,12 +17,10 @@ use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use tokio::sync::watch;
 
-use crate::content::blocked::Blocklist;
+use merge::{limits, setups};
 
 mod destinations;
 mod merge;
-
-use merge::{limits, setups};
 
 #[derive(Debug)]
 pub(crate) struct AppliedRules {

@@ -14,6 +14,10 @@ use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse as _;
 use axum::routing::get;
 use axum::{Json, Router};
+use darner_mirror_frontend::operator::OperatorToken;
+use darner_mirror_frontend::refusal::TextRefusal;
+use darner_mirror_registry::RuntimeRequests;
+use darner_mirror_relay::client::RelayClient;
 use darner_mirror_upstream::diagnosis::RegistryDescription;
 use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::name::Repository;
@@ -23,11 +27,6 @@ use darner_service::settings::Settings;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use url::form_urlencoded;
-
-use super::operator::OperatorToken;
-use super::refusal::TextRefusal;
-use super::registry::RuntimeRequests;
-use crate::relay::RelayClient;
 
 /// Returns a [`MirrorDescription`].
 pub const DESCRIPTION_PATH: &str = "/darner/settings";

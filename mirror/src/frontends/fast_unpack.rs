@@ -17,6 +17,7 @@ use axum::extract::State;
 use axum::middleware::{Next, from_fn_with_state};
 use bytes::Bytes;
 use darner_mirror_http::BodyOutlet;
+use darner_mirror_records::{PullRecorder, RecordedUnpack};
 use darner_proto::digest::Digest;
 use darner_proto::oci::media_type::DOCKER_CONFIG;
 use darner_proto::pulls::PullId;
@@ -32,8 +33,6 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tower::ServiceExt as _;
-
-use crate::content::pulls::{PullRecorder, RecordedUnpack};
 
 const CONFIG_TYPES: [&str; 2] = ["application/vnd.oci.image.config.v1+json", DOCKER_CONFIG];
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

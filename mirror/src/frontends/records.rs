@@ -15,15 +15,15 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use axum::routing::any;
+use darner_mirror_frontend::operator::OperatorToken;
+use darner_mirror_frontend::refusal::TextRefusal;
 use darner_mirror_limits::records::MAX_DISK_ITEMS;
+use darner_mirror_records::PullRecorder;
 use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH};
 use darner_service::settings::Settings;
 use tokio::sync::Mutex;
 
-use super::operator::OperatorToken;
-use super::refusal::TextRefusal;
-use crate::content::holdings::StoreScanner;
-use crate::content::pulls::PullRecorder;
+use crate::control::holdings::StoreScanner;
 
 #[derive(Debug)]
 pub(crate) struct RecordsFront {

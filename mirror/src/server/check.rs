@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use darner_mirror_files::proxy::check_authority;
 use darner_mirror_store::ContentStore;
 use darner_service::access::check_directory;
 use darner_service::config::StartFault;
@@ -12,8 +13,7 @@ use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 
 use super::{options, upstreams};
-use crate::content::runtime::folder::RuntimeFolder;
-use crate::frontends::proxy::check_authority;
+use crate::runtime::folder::RuntimeFolder;
 
 /// The problems in this host's files and directories with which [`super::MirrorServer::bind`] would fail.
 pub fn start_faults(settings: &Settings) -> Vec<StartFault> {

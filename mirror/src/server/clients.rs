@@ -5,8 +5,18 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::http::StatusCode;
+use darner_mirror_download::DownloadDependencies;
+use darner_mirror_files::{FileFront, proxy};
+use darner_mirror_frontend::layers::RequestAccounting;
+use darner_mirror_frontend::layers::stopping::finish_parts;
+use darner_mirror_frontend::operator::OperatorToken;
+use darner_mirror_frontend::refusal::TextRefusal;
 use darner_mirror_http::{HttpListener, HttpServer, ListenerSecurity};
+use darner_mirror_imports::ImportUploads;
+use darner_mirror_imports::routes::ImportsFront;
 use darner_mirror_limits::connections;
+use darner_mirror_models::{ModelsFront, PATH as MODELS_PATH};
+use darner_mirror_registry::{ClusterHandles, RegistryError, RegistryFront, RuntimeRequests};
 use darner_service::config::ProcessCommand;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
 use darner_service::settings::Settings;
@@ -15,20 +25,9 @@ use http::Request;
 use tower::util::MapRequestLayer;
 
 use super::{MirrorStartError, NodeServices};
-use crate::content::downloads::DownloadDependencies;
-use crate::content::imports::ImportUploads;
-use crate::frontends::accounting::RequestAccounting;
-use crate::frontends::accounting::stopping::finish_parts;
 use crate::frontends::diagnosis::{DiagnosisFront, HostSettings};
 use crate::frontends::fast_unpack::FastUnpackFront;
-use crate::frontends::files::FileFront;
-use crate::frontends::imports::ImportsFront;
-use crate::frontends::models::{ModelsFront, PATH as MODELS_PATH};
-use crate::frontends::operator::OperatorToken;
-use crate::frontends::proxy;
 use crate::frontends::records::RecordsFront;
-use crate::frontends::refusal::TextRefusal;
-use crate::frontends::registry::{ClusterHandles, RegistryError, RegistryFront, RuntimeRequests};
 
 /// Binds the listeners, of which that for `[registry] listen` is the first. Also returns what that one sees of runtimes.
 pub(super) async fn bind(

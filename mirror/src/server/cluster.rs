@@ -4,6 +4,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_download::sharing::offers::PrivateOffers;
+use darner_mirror_imports::{KnownImports, announced_keys};
+use darner_mirror_peers::PiecesMetrics;
 use darner_mirror_store::{ContentStore, StoreEvent};
 use darner_mirror_swarm::sessions::SessionInput;
 use darner_mirror_swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
@@ -22,10 +25,7 @@ use darner_service_kubernetes::KubernetesService;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::MirrorStartError;
-use crate::content::imports::{KnownImports, announced_keys};
-use crate::content::sharing::offers::PrivateOffers;
 use crate::control::figures;
-use crate::frontends::peers::PiecesMetrics;
 
 pub(super) async fn host(
     settings: &Settings,

@@ -3,7 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_download::DownloadDependencies;
 use darner_mirror_http::HttpServer;
+use darner_mirror_imports::peer_routes::ImportPeerFront;
+use darner_mirror_peers::hold_requests::MAX_HOLDS;
+use darner_mirror_peers::upload_queue::UploadQueue;
+use darner_mirror_peers::{PeerServerState, PiecesMetrics};
+use darner_mirror_relay::bases::held::peer_routes;
 use darner_service::identity::ProcessIdentity;
 use darner_service::listener;
 use darner_service::settings::Settings;
@@ -11,12 +17,6 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use super::{MirrorStartError, NodeServices};
-use crate::content::bases::held::peer_routes;
-use crate::content::downloads::DownloadDependencies;
-use crate::content::imports::peer_routes::ImportPeerFront;
-use crate::frontends::peers::hold_requests::MAX_HOLDS;
-use crate::frontends::peers::upload_queue::UploadQueue;
-use crate::frontends::peers::{PeerServerState, PiecesMetrics};
 
 /// The socket is bound first, because the node announces its address.
 pub(super) async fn bind(
@@ -67,5 +67,5 @@ pub(super) fn server(
     if node.relay.is_some() {
         extras = extras.merge(peer_routes(store.clone(), node.private_store().cloned()));
     }
-    crate::frontends::peers::server(identity, serving, node.private.as_ref(), extras)
+    darner_mirror_peers::server(identity, serving, node.private.as_ref(), extras)
 }

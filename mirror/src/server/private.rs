@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
+use darner_mirror_content::PrivateContent;
+use darner_mirror_download::sharing::PrivateSharing;
+use darner_mirror_download::sharing::offers::PrivateOffers;
+use darner_mirror_download::{DownloadDependencies, Downloads, StoreKind};
+use darner_mirror_resolve::access::PrivateAccess;
+use darner_mirror_resolve::access::checker::AccessChecker;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 
-use crate::content::access::PrivateAccess;
-use crate::content::access::checker::AccessChecker;
-use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
-use crate::content::service::PrivateContent;
-use crate::content::sharing::PrivateSharing;
-use crate::content::sharing::offers::PrivateOffers;
 use crate::server::{MirrorStartError, open_at, options};
 
 /// Creates the parts with the same limits as the `public` downloads; `None` if no private

@@ -3,6 +3,11 @@
 use std::path::Path;
 
 use darner_mirror_http::HttpListener;
+use darner_mirror_relay::client::RelayClient;
+use darner_mirror_relay::ledger::SiteLedger;
+use darner_mirror_relay::patches::Patches;
+use darner_mirror_relay::routes::SitesFront;
+use darner_mirror_relay::service::RelayService;
 use darner_service::directory::Directory;
 use darner_service::health::ProcessHealth;
 use darner_service::identity::relay::RelayKeys;
@@ -11,11 +16,6 @@ use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 
 use super::{MirrorStartError, NodeServices};
-use crate::content::patches::Patches;
-use crate::content::relay_service::RelayService;
-use crate::content::sites::SiteLedger;
-use crate::frontends::sites::SitesFront;
-use crate::relay::RelayClient;
 
 /// `None` unless this mirror is a relay.
 pub(super) async fn bind(

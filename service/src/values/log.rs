@@ -6,10 +6,20 @@ use super::Reading;
 
 const LEVELS: &str = "the levels are off, error, warn, info, debug and trace";
 /// The crates that log, without `darner_`.
-const CRATES: [&str; 9] = [
+const CRATES: [&str; 19] = [
     "mirror",
+    "mirror_content",
+    "mirror_download",
     "mirror_exchange",
+    "mirror_files",
+    "mirror_frontend",
     "mirror_http",
+    "mirror_imports",
+    "mirror_models",
+    "mirror_peers",
+    "mirror_registry",
+    "mirror_relay",
+    "mirror_resolve",
     "mirror_store",
     "mirror_swarm",
     "mirror_upstream",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use darner_mirror::frontends::registry::RuntimeRequests;
+use darner_mirror_registry::RuntimeRequests;
 use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
 use darner_service::health::ProcessHealth;

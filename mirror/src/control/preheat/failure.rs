@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use darner_mirror_content::{ContentBlocked, FetchError, ResolveError};
 use darner_mirror_upstream::UpstreamError;
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::Platform;
@@ -9,8 +10,6 @@ use darner_proto::preheat::OrderOutcome;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
 use httpdate::fmt_http_date;
-
-use crate::content::service::{ContentBlocked, FetchError, ResolveError};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PreheatError {

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_content::observer::{ObservedRequest, PullClient, PullObserver as _, PullTarget};
+use darner_mirror_content::{Descriptor, FetchError};
+use darner_mirror_records::{PreheatedContent, PullRecorder};
 use darner_proto::name::{Reference, Repository};
 use darner_proto::preheat::{Order, OrderTarget};
 use darner_proto::pulls::{PullKind, PullProblem};
@@ -12,9 +15,6 @@ use tokio::time::Instant;
 
 use super::failure::PreheatError;
 use super::resolve::PreheatContent;
-use crate::content::observer::{ObservedRequest, PullClient, PullObserver as _, PullTarget};
-use crate::content::pulls::{PreheatedContent, PullRecorder};
-use crate::content::service::{Descriptor, FetchError};
 
 /// A seed may read for other nodes before it gets its own order. This bounds how much earlier, since a pin or a retried job
 /// may be days old.

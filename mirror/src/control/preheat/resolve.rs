@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
+use darner_mirror_content::{Caller, ContentService, Descriptor, Freshness};
+use darner_mirror_files::service::FileVersion;
 use darner_mirror_limits::bandwidth::BandwidthLimit;
 use darner_mirror_upstream::hub::listing::{HubEntry, HubListing};
 use darner_proto::digest::Digest;
@@ -18,8 +20,6 @@ use http::{HeaderMap, Method, StatusCode};
 
 use super::Preheater;
 use super::failure::PreheatError;
-use crate::content::files::FileVersion;
-use crate::content::service::{Caller, ContentService, Descriptor, Freshness};
 
 #[derive(Debug, Default)]
 pub(super) struct PreheatContent {

@@ -1,0 +1,129 @@
+//! The repositories in which a client without a login has just failed to get a manifest.
+//!
+//! Its runtime goes to the registry, and still asks the mirror first for each layer. Those requests get the same failure, so they
+//! cost no wait and no request. That never applies to a client with a login, or to content that a node can serve.
+//!
+//! A failure is remembered for a minute. A success ends it early, and after an outage so does any response.
+
+use std::time::{Duration, Instant};
+
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_resolve::names::digest_of;
+use darner_mirror_upstream::{Upstream, UpstreamRefusal};
+use darner_proto::name::Repository;
+use darner_proto::peer::{FailureCause, ResolveTarget};
+use http::StatusCode;
+
+use crate::ResolveError;
+
+/// A longer pull costs one more look-up in each such period.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
+/// A refusal has a reason of up to 64 KiB.
+const MAX_REPOSITORIES: u64 = 256;
+
+#[derive(Debug)]
+pub(crate) struct FailedNames {
+    by_repository: LazyCache<Repository, FailedName>,
+}
+
+#[derive(Debug, Clone)]
+struct FailedName {
+    target: ResolveTarget,
+    error: ResolveError,
+    at: Instant,
+}
+
+impl Default for FailedNames {
+    fn default() -> Self {
+        Self {
+            by_repository: LazyCache::recently_used(MAX_REPOSITORIES, |_| 1, 10 * FAILURE_TTL),
+        }
+    }
+}
+
+impl FailedNames {
+    /// Records the registry's answer, or its lack. `is_public` says whether the repository has any public content.
+    pub(crate) async fn record(
+        &self,
+        (repository, target): (&Repository, &ResolveTarget),
+        error: Option<&ResolveError>,
+        is_public: impl FnOnce() -> bool,
+    ) {
+        let has_failed = self.by_repository.contains_key(repository);
+        let is_manifest = matches!(target, ResolveTarget::Manifest(_));
+        let error = match error {
+            None if has_failed && is_manifest => {
+                return self.by_repository.invalidate(repository).await;
+            }
+            Some(error) if is_manifest || has_failed => error,
+            _ => return,
+        };
+        let holds_for_layers = match error {
+            // Registries limit manifests, and still send layers.
+            ResolveError::Unavailable(failure) => failure.cause != FailureCause::RateLimited,
+            ResolveError::NotPublic => true,
+            // Some registries hide a private image. Its runtime knows the digest, while a missing tag is only missing.
+            ResolveError::NotFound => digest_of(target).is_some() && !is_public(),
+            ResolveError::Refused(refusal) => {
+                may_be_about_access(refusal) && digest_of(target).is_some() && !is_public()
+            }
+            _ => false,
+        };
+        if holds_for_layers {
+            let (target, error, at) = (target.clone(), error.clone(), Instant::now());
+            self.by_repository
+                .insert(repository.clone(), FailedName { target, error, at })
+                .await;
+        } else if let Some(earlier) = self.by_repository.get(repository).await
+            && earlier.target == *target
+        {
+            // The client has followed the challenge, and this is the registry's last word on that name.
+            self.by_repository.invalidate(repository).await;
+        }
+    }
+
+    /// The failure of the pull that this request by digest continues.
+    pub(crate) async fn of(
+        &self,
+        upstream: &Upstream,
+        (repository, target): (&Repository, &ResolveTarget),
+    ) -> Option<ResolveError> {
+        let failed = self.by_repository.get(repository).await?;
+        let is_blob = matches!(target, ResolveTarget::Blob(_));
+        let applies = match (&failed.error, upstream.responded_at()) {
+            // A registry that refuses connections may be restarting, and another attempt costs nothing.
+            (ResolveError::Unavailable(failure), Some(at)) => {
+                is_blob
+                    && at <= failed.at
+                    && (failure.cause != FailureCause::Unreachable || upstream.is_cut_off())
+            }
+            // The registry has never answered. A manifest may begin a new pull, so it is refused only if it would wait too.
+            (ResolveError::Unavailable(failure), None) => {
+                is_blob
+                    || upstream.is_cut_off()
+                    || matches!(
+                        failure.cause,
+                        FailureCause::Pending | FailureCause::TimedOut
+                    )
+            }
+            // The registry's reason is about the manifest.
+            (ResolveError::Refused(refusal), _) if refusal.is_not_found() => {
+                return (is_blob && failed.is_for(target)).then_some(ResolveError::NotFound);
+            }
+            _ => is_blob,
+        };
+        (applies && failed.is_for(target)).then_some(failed.error)
+    }
+}
+
+/// Other statuses block one image, whose layers the registry may still send. A 403 without its reason would hide that of a layer.
+fn may_be_about_access(refusal: &UpstreamRefusal) -> bool {
+    refusal.is_not_found() || refusal.status == StatusCode::FORBIDDEN && !refusal.body.is_empty()
+}
+
+impl FailedName {
+    /// A request for the same digest is a retry.
+    fn is_for(&self, target: &ResolveTarget) -> bool {
+        self.at.elapsed() < FAILURE_TTL && digest_of(&self.target) != digest_of(target)
+    }
+}

@@ -1,0 +1,35 @@
+//! A registry may answer, and redirect its layers to a storage host that no node can reach. Each download would then try seeds and
+//! mirrors in turn. So after one such failure, layers that no node holds are refused at once.
+
+use darner_mirror_upstream::Upstream;
+
+use crate::{ContentService, Descriptor};
+
+impl ContentService {
+    /// Whether the public blob must be refused. One refused blob at a time is fetched in the background, since a seed may have got
+    /// a way to the storage.
+    pub(crate) async fn lacks_storage_for(&self, upstream: &Upstream, blob: &Descriptor) -> bool {
+        let parts = self.0.public.parts();
+        if !upstream.lacks_storage()
+            || self.is_stored(blob)
+            || !parts.swarm.find(&blob.digest).await.is_empty()
+        {
+            return false;
+        }
+        if let Ok(permit) = self.0.storage_probe.clone().try_acquire_owned() {
+            let (service, upstream, blob) = (self.clone(), upstream.clone(), blob.clone());
+            let shutdown = parts.shutdown.clone();
+            parts.shutdown.spawn(async move {
+                let is_fetched = tokio::select! {
+                    fetched = Box::pin(service.fetch(&blob, None)) => fetched.is_ok(),
+                    () = shutdown.draining() => false,
+                };
+                if is_fetched {
+                    upstream.forget_lack_of_storage();
+                }
+                drop(permit);
+            });
+        }
+        true
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeps the names that runtimes and operators use ready for an outage, whatever pods request.
+//!
+//! Look-ups are shared, so they do not know their clients, and write unprotected records. Once a caller other than a pod has
+//! its answer, the node protects the records of that name in its own store and at the repository's owners. The store gives
+//! all other records a bounded share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_resolve::names::{MAX_MANIFEST, digest_of, links};
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository};
+use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
+use darner_proto::timeouts;
+use darner_service::traces::TraceParent;
+use futures_util::future::join_all;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use crate::{CallerKind, ContentService, Descriptor};
+
+const MAX_REMEMBERED: u64 = 10_000;
+/// After this time a use is reported again, since the owners may have changed.
+const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
+const MAX_TASKS: usize = 1024;
+/// The second owner copies a tag from the first, usually within this time.
+const REPLICATION_TIME: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+pub(crate) struct UsedNames {
+    /// Each with the digest that the registry has confirmed, if any.
+    recent: LazyCache<(Repository, ResolveTarget, Option<Digest>), ()>,
+    tasks: Arc<Semaphore>,
+}
+
+impl Default for UsedNames {
+    fn default() -> Self {
+        Self {
+            recent: LazyCache::expiring(MAX_REMEMBERED, REMEMBERED_FOR),
+            tasks: Arc::new(Semaphore::new(MAX_TASKS)),
+        }
+    }
+}
+
+impl ContentService {
+    /// Called with the result of each resolution, since a refusal has a record too.
+    pub(crate) async fn record_use(
+        &self,
+        (repository, target): (&Repository, &ResolveTarget),
+        caller: CallerKind,
+        found: Option<&Descriptor>,
+    ) {
+        if caller == CallerKind::PublicOnly || found.is_some_and(Descriptor::is_private) {
+            return;
+        }
+        let store = &self.0.public.parts().store;
+        store.protect(repository, std::slice::from_ref(target));
+        // Other names may be private, and the owners have no record of them.
+        let is_shared = found.is_some() || store.withdrawn_at(repository, Some(target)).is_some();
+        if !is_shared || matches!(target, ResolveTarget::Blob(_)) {
+            return;
+        }
+        let confirmed = found.filter(|it| it.proof.is_some_and(|demand| !demand.is_stale));
+        let key = (
+            repository.clone(),
+            target.clone(),
+            confirmed.map(|it| it.digest),
+        );
+        if self.0.used_names.recent.contains_key(&key) {
+            return;
+        }
+        Box::pin(self.0.used_names.recent.insert(key, ())).await;
+        self.protect_in_cluster(repository, target);
+        if let Some(manifest) = confirmed.cloned() {
+            let service = self.clone();
+            self.in_background(async move { service.prove_listed(&manifest).await });
+        }
+    }
+
+    /// Calls [`ContentService::protect`] here and at the owners, in the background.
+    pub fn protect_in_cluster(&self, repository: &Repository, target: &ResolveTarget) {
+        let service = self.clone();
+        let name = ResolveRequest {
+            repository: repository.clone(),
+            target: target.clone(),
+            mode: ResolveMode::Held,
+            backoff: Duration::ZERO,
+        };
+        self.in_background(async move {
+            service.protect_everywhere(&name).await;
+            // The look-up of a preheated tag, or its copy to the second owner, may have been under way.
+            if digest_of(&name.target).is_none() {
+                sleep(timeouts::OWNER_ANSWER).await;
+                service.protect_everywhere(&name).await;
+            }
+        });
+    }
+
+    async fn protect_everywhere(&self, name: &ResolveRequest) {
+        if !self.protect(&name.repository, &name.target).await {
+            return;
+        }
+        sleep(REPLICATION_TIME).await;
+        let (parts, mut owners) = (self.0.public.parts(), self.owners_of(&name.repository));
+        owners.retain(|owner| owner.id != parts.swarm.me().id);
+        join_all(owners.iter().map(|owner| parts.peers.protect(owner, name))).await;
+    }
+
+    /// Protects this node's records of a name, of its manifest, and of what that lists. Returns whether there are any.
+    pub async fn protect(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        let store = &self.0.public.parts().store;
+        let digest = match target {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => {
+                store.tag(repository, tag).map(|record| record.digest)
+            }
+            _ => digest_of(target).copied(),
+        };
+        let mut targets = vec![target.clone()];
+        targets.extend(digest.map(|digest| target.by_digest(digest)));
+        let manifest = digest.and_then(|digest| store.get_without_use(&digest));
+        if let Some(manifest) = manifest.filter(|it| it.size() <= MAX_MANIFEST)
+            && let Ok(bytes) = manifest.read(0..manifest.size()).await
+        {
+            targets.extend(
+                links(&bytes)
+                    .into_iter()
+                    .map(|(digest, _)| ResolveTarget::Blob(digest)),
+            );
+        }
+        store.protect(repository, &targets)
+    }
+
+    /// Under overload the work is skipped, and a later use of the name repeats it.
+    fn in_background(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let Ok(permit) = self.0.used_names.tasks.clone().try_acquire_owned() else {
+            return;
+        };
+        let shutdown = &self.0.public.parts().shutdown;
+        let (ending, work) = (shutdown.clone(), Box::pin(work));
+        shutdown.spawn(TraceParent::default().scope(async move {
+            let _permit = permit;
+            tokio::select! {
+                () = work => {}
+                () = ending.draining() => {}
+            }
+        }));
+    }
+}

@@ -1,0 +1,99 @@
+//! The lists of referrers that the cluster holds: those of imported images, and the last public ones.
+
+use bytes::Bytes;
+use darner_mirror_resolve::names::Asker;
+use darner_mirror_upstream::referrers_tag;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository};
+use darner_proto::oci::media_type::OCI_INDEX;
+use darner_proto::peer::ResolveTarget;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
+
+use crate::{Caller, ContentService, ResolveError};
+
+impl ContentService {
+    /// The index of what was imported with `subject`; `None` if that is not imported.
+    pub async fn imported_referrers(
+        &self,
+        repository: &Repository,
+        subject: &Digest,
+        deadline: Instant,
+    ) -> Option<Result<Bytes, ResolveError>> {
+        let digests = self.0.imports.with_subject(repository, subject)?;
+        let mut entries = Vec::new();
+        for digest in digests {
+            let target = ResolveTarget::Manifest(Reference::Digest(digest));
+            match self
+                .resolve(repository, &target, Caller::anonymous(deadline))
+                .await
+            {
+                Ok(found) => entries.extend(
+                    found
+                        .manifest
+                        .map(|it| entry(&digest, &it.media_type, &it.bytes)),
+                ),
+                Err(ResolveError::Blocked) => {}
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        let index = json!({ "schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries });
+        Some(Ok(index.to_string().into()))
+    }
+
+    /// Has the cluster read the list that anonymous clients get, if that or its subject is public. Returns whether there is no need to
+    /// try again.
+    pub async fn learn_referrers(
+        &self,
+        repository: &Repository,
+        subject: &Digest,
+        is_list_public: bool,
+        deadline: Instant,
+    ) -> bool {
+        let (resolver, public) = (
+            &self.0.resolver,
+            ResolveTarget::Manifest(Reference::Digest(*subject)),
+        );
+        let Some(list) =
+            target(subject).filter(|_| is_list_public || resolver.has_record(repository, &public))
+        else {
+            return false;
+        };
+        let lookup = resolver.look_up_now(repository, &list, Asker::ClientWithOwnRequest);
+        let has_ended = timeout_at(deadline, lookup).await.is_ok();
+        self.protect_in_cluster(repository, &list);
+        has_ended
+    }
+
+    /// The last public list that a node has. The registry is not asked.
+    pub async fn last_referrers(
+        &self,
+        repository: &Repository,
+        subject: &Digest,
+        deadline: Instant,
+    ) -> Option<Bytes> {
+        let list = target(subject)?;
+        let last = timeout_at(deadline, self.0.resolver.last_known(repository, &list)).await;
+        Some(last.ok()??.content)
+    }
+}
+
+fn target(subject: &Digest) -> Option<ResolveTarget> {
+    Some(ResolveTarget::Manifest(Reference::Tag(referrers_tag(
+        subject,
+    )?)))
+}
+
+/// A referrer's descriptor, as the distribution specification defines it.
+fn entry(digest: &Digest, media_type: &str, manifest: &[u8]) -> Value {
+    let mut entry = json!({ "mediaType": media_type, "digest": digest, "size": manifest.len() });
+    let fields: Value = serde_json::from_slice(manifest).unwrap_or_default();
+    let types = [&fields["artifactType"], &fields["config"]["mediaType"]];
+    if let Some(artifact_type) = types.into_iter().find(|it| it.is_string()) {
+        entry["artifactType"] = artifact_type.clone();
+    }
+    if fields["annotations"].is_object() {
+        entry["annotations"] = fields["annotations"].clone();
+    }
+    entry
+}

@@ -1,0 +1,470 @@
+//! Turns a name into a [`Descriptor`]. [`crate::resolution`] decides which answer of the registry the caller gets; this file
+//! applies the operator's blocks, imports and open repositories to it.
+//!
+//! For private content upstream is asked first, whether the content is held or not, so that a refusal tells nothing
+//! about the store.
+
+use std::time::Duration;
+
+use darner_mirror_resolve::access::checker::{GrantedContent, OwnAnswer};
+use darner_mirror_resolve::access::logins::ClientLogin;
+use darner_mirror_resolve::names::{LookupAnswer, PublicContent, digest_of};
+use darner_mirror_resolve::served_from::ManifestBytes;
+use darner_mirror_upstream::{UpstreamRefusal, present_name};
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_service::metrics::MetricsRegistry;
+use http::{HeaderMap, StatusCode, header};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use tokio::time::{Instant, timeout_at};
+
+use crate::blocks::refuse_resolved;
+use crate::resolution::Resolved;
+use crate::resolve_call::ResolveCall;
+use crate::{ContentService, Descriptor, Freshness};
+
+/// No client waits for the operator's requests, so registries get more time.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The program that asks for content.
+#[derive(Clone)]
+#[expect(missing_debug_implementations, reason = "its headers hold credentials")]
+pub struct Caller {
+    pub kind: CallerKind,
+    /// Whether it has sent `HEAD`, which a registry may answer differently from `GET`.
+    pub is_head: bool,
+    /// Its `Accept` and `Authorization` for upstream.
+    pub headers: HeaderMap,
+    /// What it has shown the mirror's token service, in place of `Authorization`.
+    pub login: Option<ClientLogin>,
+    /// Whether a challenge would send it to the mirror's token service.
+    pub issues_tokens: bool,
+    /// Whether it gets public content without a challenge, since it may be unable to follow one.
+    pub avoids_challenges: bool,
+    /// Whether it may use a password: its connection cannot be read by other machines.
+    pub may_send_passwords: bool,
+    /// The time by which there must be an answer.
+    pub deadline: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallerKind {
+    Anonymous,
+    /// A client that gets only the registry's answer to anonymous clients: no challenge, import or open repository.
+    PublicOnly,
+    /// A client that sends credentials. Upstream may have content for it that anonymous clients do not find.
+    WithCredentials,
+    /// A client of a repository that the operator has opened. It counts as a client with the operator's credentials, so
+    /// grants, links and the private store apply unchanged.
+    OfOpenRepository,
+    /// This node on the operator's order, with the operator's credentials. It needs the current meaning of a tag.
+    Operator,
+}
+
+#[derive(Debug, Clone)]
+pub enum ResolveError {
+    Blocked,
+    /// Upstream answers "not found" to anonymous clients, as another node reports.
+    NotFound,
+    /// Anonymous clients are refused, and there are no credentials or no store for private content.
+    NotPublic,
+    /// Upstream's own refusal of this caller, or its challenge.
+    Refused(UpstreamRefusal),
+    /// Upstream granted access, but did not describe the content.
+    Undescribed,
+    /// Upstream cannot say now whether the caller has access.
+    AccessUnknown(Option<FailureCause>),
+    /// Upstream cannot be asked, and nothing is held.
+    Unavailable(LookupFailure),
+}
+
+impl ResolveError {
+    /// Whether other credentials may succeed.
+    pub fn is_about_credentials(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => matches!(
+                refusal.status,
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            ),
+            error => matches!(error, Self::NotPublic),
+        }
+    }
+}
+
+impl CallerKind {
+    /// The kind of a client that sends these headers.
+    pub fn of_client(headers: &HeaderMap) -> Self {
+        if headers.contains_key(header::AUTHORIZATION) {
+            Self::WithCredentials
+        } else {
+            Self::Anonymous
+        }
+    }
+}
+
+impl Caller {
+    pub fn anonymous(deadline: Instant) -> Self {
+        Self {
+            kind: CallerKind::Anonymous,
+            is_head: false,
+            headers: HeaderMap::new(),
+            login: None,
+            issues_tokens: false,
+            avoids_challenges: false,
+            may_send_passwords: false,
+            deadline,
+        }
+    }
+
+    /// Private images go to the store for private content, and clients get them only if they may read them.
+    pub fn operator() -> Self {
+        Self {
+            kind: CallerKind::Operator,
+            ..Self::anonymous(Instant::now() + OPERATOR_TIMEOUT)
+        }
+    }
+}
+
+impl ContentService {
+    /// Checks blocks and access, and describes the content. A manifest comes with its bytes.
+    pub async fn resolve(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        caller: Caller,
+    ) -> Result<Descriptor, ResolveError> {
+        self.refuse_blocked(repository, target)?;
+        if caller.kind == CallerKind::PublicOnly {
+            return Box::pin(self.resolve_upstream(repository, target, caller)).await;
+        }
+        let (name, deadline) = ((repository, target), caller.deadline);
+        if let Some(imported) = self.0.imports.find(repository, target) {
+            let imported = imported?;
+            return match Box::pin(self.describe_imported(name, &imported, deadline)).await {
+                Err(ResolveError::Unavailable(_)) => {
+                    let by_digest = target.by_digest(imported.digest);
+                    Box::pin(self.resolve_upstream(repository, &by_digest, caller)).await
+                }
+                described => described,
+            };
+        }
+        let resolved = self.resolve_upstream(repository, target, caller).await;
+        // A node that has just started may have got the list of imports meanwhile.
+        if let Err(ResolveError::Unavailable(_)) = resolved
+            && let Some(imported) = self.0.imports.find(repository, target)
+        {
+            return Box::pin(self.describe_imported(name, &imported?, deadline)).await;
+        }
+        resolved
+    }
+
+    async fn resolve_upstream(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        caller: Caller,
+    ) -> Result<Descriptor, ResolveError> {
+        let call = ResolveCall::new(self, (repository, target), caller, false)?;
+        let must_log_in =
+            call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
+        let (kind, deadline) = (call.kind, call.caller.deadline);
+        let resolved = self.resolve_opened(call).await;
+        let resolved = self.demand_proof(resolved, target, kind, deadline).await;
+        self.record_use((repository, target), kind, resolved.as_ref().ok())
+            .await;
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return resolved;
+        };
+        if let Ok(manifest) = &resolved
+            && let Some(present) = present_name(repository, &manifest.manifest_bytes())
+        {
+            self.0.blocked.record_rename(repository, present);
+        }
+        match &resolved {
+            // The client is to log in, so that this node learns which digest to refuse after the tag.
+            Err(error) if must_log_in && error.is_about_credentials() => resolved,
+            _ if self.0.blocked.tag(repository, tag) => Err(ResolveError::Blocked),
+            _ => resolved,
+        }
+    }
+
+    /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same store.
+    pub async fn resolve_listed(
+        &self,
+        manifest: &Descriptor,
+        target: &ResolveTarget,
+        caller: Caller,
+    ) -> Result<Descriptor, ResolveError> {
+        let repository = manifest.repository().ok_or(ResolveError::NotFound)?;
+        if !manifest.is_private {
+            return self.resolve(repository, target, caller).await;
+        }
+        self.refuse_blocked(repository, target)?;
+        self.resolve_opened(ResolveCall::new(self, (repository, target), caller, true)?)
+            .await
+    }
+
+    /// In an open repository the operator's credentials come first. A client's own still count where those fail.
+    async fn resolve_opened(&self, mut call: ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
+        let own_kind = call.kind;
+        if !matches!(own_kind, CallerKind::Operator | CallerKind::PublicOnly)
+            && call.upstream.opens(&call.repository.name)
+        {
+            call.kind = CallerKind::OfOpenRepository;
+            match Box::pin(self.describe(&call)).await {
+                Err(ResolveError::Blocked) => return Err(ResolveError::Blocked),
+                Err(error)
+                    if own_kind == CallerKind::WithCredentials || error.is_about_credentials() =>
+                {
+                    call.kind = own_kind
+                }
+                resolved => return resolved,
+            }
+        }
+        self.describe(&call).await
+    }
+
+    async fn describe(&self, call: &ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
+        let (repository, target) = (call.repository, call.target);
+        let resolved = call.run().await;
+        if call.kind != CallerKind::Operator {
+            self.0.decisions.count(&resolved);
+        }
+        let content = match resolved {
+            Resolved::Public(found) => self.public(repository, target, found),
+            Resolved::Removed(last) => Descriptor {
+                freshness: Freshness::Removed,
+                ..self.public(repository, target, last)
+            },
+            Resolved::Private(granted) => Box::pin(self.private(call, granted)).await?,
+            Resolved::PrivateInOutage(granted) => Descriptor {
+                freshness: freshness(target, true),
+                ..Box::pin(self.private(call, granted)).await?
+            },
+            Resolved::Unchecked(request, size) => {
+                let digest = *digest_of(target).ok_or(ResolveError::Undescribed)?;
+                Descriptor {
+                    unchecked: Some(request),
+                    _login: call.waiting_login(digest),
+                    ..Descriptor::public(digest, size, Some(repository.clone().into()))
+                        .into_private()
+                }
+            }
+            Resolved::Failed(error) => return Err(error),
+        };
+        refuse_resolved(
+            &self.0.blocked,
+            repository,
+            target,
+            &content.registry_digest(),
+        )?;
+        // The operator has no other source.
+        let can_fall_back = call.kind != CallerKind::Operator && call.upstream.clients_fall_back();
+        let reads_public_blob =
+            content.manifest.is_none() && !content.is_private && !call.caller.is_head;
+        if can_fall_back
+            && reads_public_blob
+            && self.lacks_storage_for(&call.upstream, &content).await
+        {
+            return Err(ResolveError::Unavailable(FailureCause::Unreachable.into()));
+        }
+        Ok(content)
+    }
+
+    /// The manager has resolved `tag` to `digest`. Drops another meaning that this node remembers, and learns the tag,
+    /// which allows pulls by tag while the registry is unreachable.
+    pub fn expect_tag(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        digest: &Digest,
+    ) -> Result<(), ResolveError> {
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
+        refuse_resolved(&self.0.blocked, repository, &target, digest)?;
+        self.0.resolver.expect_tag(repository, tag, digest);
+        self.protect_in_cluster(repository, &target);
+        Ok(())
+    }
+
+    /// Asks upstream about a public blob that no source delivered. The request goes on after `deadline`, for the next
+    /// client. Returns the blob with upstream's size if a manifest has stated another, or else how upstream fails, if it does.
+    pub async fn remeasure(
+        &self,
+        blob: &Descriptor,
+        deadline: Instant,
+    ) -> Result<Descriptor, Option<FailureCause>> {
+        let is_certain = blob.is_private || self.is_stored(blob);
+        let repository = blob
+            .repository()
+            .filter(|_| !is_certain)
+            .ok_or(None)?
+            .clone();
+        let (resolver, target) = (self.0.resolver.clone(), ResolveTarget::Blob(blob.digest));
+        let shutdown = &self.0.public.parts().shutdown;
+        let measured = shutdown.spawn(async move { resolver.check(&repository, &target).await });
+        match timeout_at(deadline, measured).await {
+            Ok(Ok(LookupAnswer::Found(PublicContent { size, .. }))) if size != blob.size => {
+                Ok(Descriptor {
+                    size,
+                    ..blob.clone()
+                })
+            }
+            Ok(Ok(LookupAnswer::Unavailable(failure))) => Err(Some(failure.cause)),
+            _ => Err(None),
+        }
+    }
+
+    /// Whether upstream has last refused anonymous clients the repository, or this manifest of it. Front ends must then
+    /// not use what they have cached.
+    pub fn is_withdrawn(&self, repository: &Repository, manifest: Option<Reference>) -> bool {
+        let target = manifest.map(ResolveTarget::Manifest);
+        self.0
+            .resolver
+            .withdrawn_at(repository, target.as_ref())
+            .is_some()
+    }
+
+    /// Refuses what is blocked before upstream is asked. A tag is [resolved first](darner_mirror_resolve::blocked).
+    fn refuse_blocked(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Result<(), ResolveError> {
+        match target {
+            _ if self.is_repository_blocked(repository) => Err(ResolveError::Blocked),
+            ResolveTarget::Blob(digest) | ResolveTarget::Manifest(Reference::Digest(digest)) => {
+                refuse_resolved(&self.0.blocked, repository, target, digest)
+            }
+            ResolveTarget::Manifest(Reference::Tag(_)) => Ok(()),
+        }
+    }
+
+    fn public(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        found: PublicContent,
+    ) -> Descriptor {
+        if let Some(private) = self.0.private.as_ref().filter(|_| !found.stale) {
+            private
+                .checker
+                .tag_is_public(repository, target, found.digest);
+        }
+        let manifest = ManifestBytes {
+            media_type: found.media_type,
+            bytes: found.content,
+            from: found.from,
+        };
+        Descriptor {
+            manifest: matches!(target, ResolveTarget::Manifest(_)).then_some(manifest),
+            freshness: freshness(target, found.stale),
+            proof: Some(crate::proofs::ProofDemand::new(found.stale)),
+            ..Descriptor::public(found.digest, found.size, Some(repository.clone().into()))
+        }
+    }
+
+    async fn private(
+        &self,
+        call: &ResolveCall<'_>,
+        granted: Box<GrantedContent>,
+    ) -> Result<Descriptor, ResolveError> {
+        let private = self.0.private.as_ref().ok_or(ResolveError::NotPublic)?;
+        let (repository, digest) = (granted.request.repository.clone(), granted.known.digest);
+        refuse_resolved(&self.0.blocked, call.repository, call.target, &digest)?;
+        // Where accounts are shown different content, one private name says nothing about the others.
+        if call.upstream.is_same_for_all() || self.is_known_private(&repository) {
+            self.remember_private(&repository, call.kind).await;
+        }
+        let blob = Descriptor::public(digest, granted.known.link.size, Some(repository.into()))
+            .into_private();
+        if let ResolveTarget::Blob(_) = call.target {
+            return Ok(Descriptor {
+                _login: call.waiting_login(digest),
+                ..blob
+            });
+        }
+        if call.caller.is_head && call.has_followed_challenge() {
+            self.0
+                .private_heads
+                .insert(call.repository.clone(), ())
+                .await;
+        }
+        let manifest = timeout_at(
+            call.caller.deadline,
+            private.checker.private_manifest(&call.upstream, granted),
+        )
+        .await;
+        match manifest.unwrap_or(Err(OwnAnswer::Outage(FailureCause::TimedOut))) {
+            Ok(manifest) => Ok(Descriptor {
+                size: if manifest.bytes.is_empty() {
+                    blob.size
+                } else {
+                    manifest.bytes.len() as u64
+                },
+                manifest: Some(manifest),
+                ..blob
+            }),
+            Err(OwnAnswer::Refused(refusal)) => Err(ResolveError::Refused(refusal)),
+            Err(OwnAnswer::Outage(cause)) => Err(ResolveError::Unavailable(cause.into())),
+            Err(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) => Err(ResolveError::Undescribed),
+        }
+    }
+
+    /// Spares later clients the anonymous look-up.
+    pub(crate) async fn remember_private(&self, repository: &Repository, caller: CallerKind) {
+        if caller != CallerKind::Operator {
+            self.0.not_public.insert(repository.clone(), ()).await;
+        }
+    }
+}
+
+/// Content that is requested by digest cannot be outdated.
+fn freshness(target: &ResolveTarget, is_stale: bool) -> Freshness {
+    match target {
+        ResolveTarget::Manifest(Reference::Tag(_)) if is_stale => Freshness::Stale,
+        _ => Freshness::Current,
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct DecisionMetrics {
+    decisions: Family<DecisionLabel, Counter>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct DecisionLabel {
+    decision: &'static str,
+}
+
+impl DecisionMetrics {
+    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
+        let decisions = Family::default();
+        metrics.register(|registry| {
+            registry.register(
+                "private_decisions",
+                "Requests for private content, by decision: served, served under an earlier permission, answered by the registry, or sent to it",
+                decisions.clone(),
+            );
+        });
+        Self { decisions }
+    }
+
+    fn count(&self, resolved: &Resolved) {
+        let decision = match resolved {
+            Resolved::Private(_) => "served",
+            Resolved::PrivateInOutage(_) => "served_stale",
+            Resolved::Failed(ResolveError::NotPublic | ResolveError::Refused(_)) => "upstream",
+            Resolved::Failed(ResolveError::AccessUnknown(_)) => "aside",
+            Resolved::Public(_)
+            | Resolved::Removed(_)
+            | Resolved::Unchecked(..)
+            | Resolved::Failed(_) => return,
+        };
+        self.decisions
+            .get_or_create(&DecisionLabel { decision })
+            .inc();
+    }
+}

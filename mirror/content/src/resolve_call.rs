@@ -1,0 +1,623 @@
+//! Connects a [`Resolution`] to the cluster's look-ups, the client's login and the registry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_resolve::access::checker::{
+    AccessChecker, AccessRequest, GrantedContent, OwnAnswer,
+};
+use darner_mirror_resolve::access::is_basic;
+use darner_mirror_resolve::access::logins::{ClientLogin, LoginOutcome};
+use darner_mirror_resolve::access::renewal::{RenewingAccount, WaitingLogin};
+use darner_mirror_resolve::names::{Asker, LookupAnswer, PublicContent, RefusalKind, digest_of};
+use darner_mirror_upstream::{
+    LoginFailure, MANIFEST_TYPES, Overdue, RegistryRequest, Upstream, UpstreamRefusal, Watched,
+};
+use darner_proto::digest::Digest;
+use darner_proto::name::Repository;
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_proto::timeouts;
+use darner_service::clock::now_ms;
+use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
+use http::{HeaderValue, StatusCode, header};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::resolution::{
+    AnswerSources, ClientView, LookupPurpose, OwnReply, Resolution, ResolutionFacts, Resolved,
+    SharedAnswer,
+};
+use crate::{Caller, CallerKind, ContentService, ResolveError};
+
+/// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
+const PING_AFTER: Duration = Duration::from_secs(1);
+
+/// The last try after a 429 begins within this time.
+const OUTLASTED_RATE_LIMIT: Duration = Duration::from_millis(4500);
+/// Follows the quick retries of the registry client.
+const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(800);
+/// Also for a client that would wait for minutes: its own request may be answered at once.
+const MAX_LOOKUP_BEFORE_OWN: Duration = Duration::from_secs(8);
+/// The kubelet repeats a failed pull within this time at first.
+const RETRIED_WITHIN: Duration = Duration::from_secs(60);
+/// Enough to read this node's own record.
+const LAST_KNOWN_WAIT: Duration = Duration::from_millis(200);
+
+/// One request that is being resolved.
+pub(crate) struct ResolveCall<'a> {
+    service: &'a ContentService,
+    pub(crate) upstream: Upstream,
+    pub(crate) repository: &'a Repository,
+    pub(crate) target: &'a ResolveTarget,
+    /// What the caller counts as.
+    pub(crate) kind: CallerKind,
+    pub(crate) caller: Caller,
+
+    began_at: Instant,
+    /// A manifest that lists the target is private, so the target goes to the same store.
+    is_listed_as_private: bool,
+}
+
+impl<'a> ResolveCall<'a> {
+    pub(crate) fn new(
+        service: &'a ContentService,
+        (repository, target): (&'a Repository, &'a ResolveTarget),
+        caller: Caller,
+        is_listed_as_private: bool,
+    ) -> Result<Self, ResolveError> {
+        let upstream = service
+            .0
+            .resolver
+            .upstreams()
+            .get(&repository.registry)
+            .ok_or_else(|| {
+                let detail = format!(
+                    "{} is not configured on the node that was asked",
+                    repository.registry
+                );
+                ResolveError::Unavailable(FailureCause::Other.with_detail(detail))
+            })?;
+        Ok(Self {
+            service,
+            upstream,
+            repository,
+            target,
+            kind: caller.kind,
+            caller,
+
+            began_at: Instant::now(),
+            is_listed_as_private,
+        })
+    }
+
+    pub(crate) async fn run(&self) -> Resolved {
+        let facts = self.facts().await;
+        if let Some(error) = self.failed_name(&facts).await {
+            return Resolved::Failed(error);
+        }
+        let resolved = loop {
+            let resolved = Resolution::new(facts, self).run().await;
+            match self.pause_for_rate_limit(&resolved) {
+                Some(pause) => sleep(pause).await,
+                None => break resolved,
+            }
+        };
+        self.record_name(&facts, &resolved).await;
+        // The pull has begun, so it outlasts the outage.
+        if matches!(resolved, Resolved::Failed(ResolveError::AccessUnknown(_)))
+            && self.upstream.is_cut_off()
+        {
+            return self.unchecked_blob().await.unwrap_or(resolved);
+        }
+        resolved
+    }
+
+    /// A short rate limit on a manifest is outlasted only if nothing else serves the client, since containerd would fail on it.
+    fn pause_for_rate_limit(&self, resolved: &Resolved) -> Option<Duration> {
+        let (
+            Resolved::Failed(
+                ResolveError::Unavailable(LookupFailure {
+                    cause: FailureCause::RateLimited,
+                    ..
+                })
+                | ResolveError::AccessUnknown(Some(FailureCause::RateLimited)),
+            ),
+            ResolveTarget::Manifest(_),
+        ) = (resolved, self.target)
+        else {
+            return None;
+        };
+        let pause = self
+            .upstream
+            .rate_limit_left(&self.repository.name)
+            .max(RATE_LIMIT_PAUSE);
+        let last_try_at = self
+            .caller
+            .deadline
+            .min(self.began_at + OUTLASTED_RATE_LIMIT);
+        (self.upstream.clients_fall_back() && Instant::now() + pause < last_try_at).then_some(pause)
+    }
+
+    /// Whether the client has sent a token or a password, and this attempt uses it.
+    pub(crate) fn has_followed_challenge(&self) -> bool {
+        self.kind == CallerKind::WithCredentials || self.login().is_some()
+    }
+
+    fn uses_operators_account(&self) -> bool {
+        matches!(
+            self.kind,
+            CallerKind::Operator | CallerKind::OfOpenRepository
+        )
+    }
+
+    fn login(&self) -> Option<&ClientLogin> {
+        self.caller
+            .login
+            .as_ref()
+            .filter(|_| !self.uses_operators_account())
+    }
+
+    /// Offers the caller's login to the download of a private blob.
+    pub(crate) fn waiting_login(&self, digest: Digest) -> Option<Arc<WaitingLogin>> {
+        let account = if self.uses_operators_account() {
+            RenewingAccount::Operator
+        } else {
+            RenewingAccount::Client(self.login()?.account().cloned())
+        };
+        let logins = self.checker()?.access().credentials().logins();
+        Some(logins.add(self.repository, digest, account))
+    }
+
+    fn resolves_name(&self) -> bool {
+        matches!(self.target, ResolveTarget::Manifest(_))
+            && (self.caller.is_head || digest_of(self.target).is_none())
+    }
+
+    async fn failed_name(&self, facts: &ResolutionFacts) -> Option<ResolveError> {
+        let (service, name) = (&self.service.0, (self.repository, self.target));
+        if !matches!(facts.view, ClientView::Anonymous | ClientView::WithoutLogin)
+            || self.resolves_name()
+        {
+            return None;
+        }
+        let error = service.failed_names.of(&self.upstream, name).await?;
+        let is_held = service
+            .resolver
+            .is_linked(self.repository, digest_of(self.target)?)
+            || matches!(error, ResolveError::Unavailable(_))
+                && self
+                    .in_time(service.resolver.last_known(self.repository, self.target))
+                    .await
+                    .flatten()
+                    .is_some();
+        (!is_held).then_some(error)
+    }
+
+    async fn record_name(&self, facts: &ResolutionFacts, resolved: &Resolved) {
+        let (service, name) = (&self.service.0, (self.repository, self.target));
+        let is_anonymous = matches!(self.kind, CallerKind::Anonymous | CallerKind::PublicOnly);
+        let error = match resolved {
+            _ if !is_anonymous || !self.upstream.clients_fall_back() => return,
+            Resolved::Failed(ResolveError::Refused(refusal))
+                if refusal.status == StatusCode::UNAUTHORIZED =>
+            {
+                // Public images are challenged too.
+                if facts.view == ClientView::BeforeChallenge
+                    && !self.service.is_known_private(self.repository)
+                {
+                    return;
+                }
+                Some(ResolveError::NotPublic)
+            }
+            Resolved::Failed(error) => Some(error.clone()),
+            _ => None,
+        };
+        let is_public = || service.resolver.is_public(self.repository);
+        service
+            .failed_names
+            .record(name, error.as_ref(), is_public)
+            .await;
+    }
+
+    fn checker(&self) -> Option<&'a AccessChecker> {
+        Some(&self.service.0.private.as_ref()?.checker)
+    }
+
+    /// Whether the request fetches a private image that a runtime has just resolved. containerd begins that without credentials.
+    fn continues_private_pull(&self) -> bool {
+        let (service, repository, target) = (&self.service.0, self.repository, self.target);
+        digest_of(target).is_some()
+            && self.checker().is_some()
+            && service.private_heads.contains_key(repository)
+            && !service.resolver.has_record(repository, target)
+    }
+
+    async fn facts(&self) -> ResolutionFacts {
+        let (resolver, repository, target) =
+            (&self.service.0.resolver, self.repository, self.target);
+        let is_manifest = matches!(target, ResolveTarget::Manifest(_));
+        let view = match self.kind {
+            CallerKind::Anonymous if self.login().is_some() => ClientView::WithoutLogin,
+            CallerKind::Anonymous
+                if self.caller.is_head && is_manifest && self.checker().is_some()
+                    || self.continues_private_pull() =>
+            {
+                ClientView::BeforeChallenge
+            }
+            CallerKind::Anonymous | CallerKind::PublicOnly => return ResolutionFacts::default(),
+            CallerKind::WithCredentials | CallerKind::OfOpenRepository => ClientView::Credentials,
+            CallerKind::Operator => ClientView::Operator,
+        };
+        let facts = ResolutionFacts {
+            view,
+            resolves_name: self.resolves_name(),
+            is_tag: digest_of(target).is_none(),
+            avoids_challenges: self.caller.avoids_challenges && view == ClientView::BeforeChallenge,
+            is_known_private: true,
+            ..ResolutionFacts::default()
+        };
+        if self.is_listed_as_private {
+            return facts;
+        }
+        // The operator's orders follow a repository that has just turned public.
+        let uses_memory = view != ClientView::Operator;
+        let checker = self
+            .checker()
+            .filter(|_| uses_memory && view != ClientView::WithoutLogin);
+        ResolutionFacts {
+            may_send_passwords: self.caller.may_send_passwords,
+            issues_tokens: self.caller.issues_tokens,
+            is_same_for_all: self.upstream.is_same_for_all(),
+            confirms_stale: self.upstream.callers_confirm_stale() && uses_memory,
+            expects_challenge: !self.upstream.lacks_token_service()
+                && (self.upstream.usually_challenges()
+                    || self.upstream.challenges(&repository.name).await),
+            keeps_removed: !self.upstream.keep_removed().is_zero(),
+            has_public_record: resolver.has_record(repository, target),
+            is_cached_tag: uses_memory && resolver.is_cached_tag(repository, target).await,
+            is_known_private: uses_memory && self.service.is_known_private(repository)
+                || view == ClientView::Credentials && self.continues_private_pull(),
+            has_private_record: checker.is_some_and(|checker| checker.knows(repository, target)),
+            private_digest: checker.and_then(|checker| checker.tagged(repository, target)),
+            ..facts
+        }
+    }
+
+    async fn shared_answer(&self, facts: ResolutionFacts, purpose: LookupPurpose) -> SharedAnswer {
+        let (resolver, repository, target) =
+            (&self.service.0.resolver, self.repository, self.target);
+
+        // The client's own `GET` has been answered, or a `HEAD` tells as much.
+        let is_get = !self.caller.is_head
+            && purpose == LookupPurpose::InPlaceOfOwn
+            && !self.upstream.head_proves_access();
+        let reads_tag = is_get && facts.resolves_name;
+        let asker = if purpose == LookupPurpose::Recheck
+            || facts.view == ClientView::Credentials && !reads_tag
+        {
+            Asker::ClientWithOwnRequest
+        } else if is_get {
+            Asker::ClientWithGet
+        } else {
+            Asker::Client
+        };
+        let answer = async {
+            if purpose == LookupPurpose::Recheck
+                || facts.view == ClientView::Operator && facts.resolves_name
+            {
+                Box::pin(resolver.look_up_now(repository, target, asker)).await
+            } else if facts.view == ClientView::WithoutLogin && self.retries_refused_name() {
+                // This node would check the owner's refusal again anyway.
+                Box::pin(resolver.look_up_alone(repository, target, asker)).await
+            } else {
+                resolver.look_up(repository, target, asker).await
+            }
+        };
+        let began_at = Instant::now();
+        let left = self.caller.deadline.saturating_duration_since(began_at);
+        // Leaves time for the client's own request, or for its manifest.
+        let reserved = if facts.view == ClientView::Credentials {
+            left - (left * 3 / 4).min(MAX_LOOKUP_BEFORE_OWN)
+        } else {
+            Default::default()
+        };
+        let answer = timeout_at(self.caller.deadline - reserved, answer).await;
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(_) => Box::pin(self.held_at_deadline())
+                .await
+                .unwrap_or(FailureCause::Pending.into()),
+        };
+        if matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository)
+        {
+            self.service.remember_private(repository, self.kind).await;
+        }
+        let was_challenged =
+            facts.view != ClientView::Anonymous && self.upstream.challenges(&repository.name).await;
+        // A record does not tell how its answer was got.
+        let needed_token = facts.view == ClientView::BeforeChallenge
+            && digest_of(target).is_none()
+            && self.upstream.tag_ttl().is_zero()
+            && matches!(&answer, LookupAnswer::Found(found)
+                if !found.unchallenged && !found.stale && u128::from(found.age_ms) <= began_at.elapsed().as_millis() + 1);
+        if needed_token && facts.issues_tokens && !facts.is_same_for_all {
+            self.upstream.expect_token_challenge(&repository.name).await;
+        }
+        SharedAnswer {
+            answer,
+            was_challenged,
+            needed_token,
+            lacks_token_service: facts.view == ClientView::BeforeChallenge
+                && self.upstream.lacks_token_service(),
+        }
+    }
+
+    /// Whether the name has just been refused, at a registry that answers this very node.
+    fn retries_refused_name(&self) -> bool {
+        let refused_ms = self
+            .service
+            .0
+            .resolver
+            .withdrawn_at(self.repository, Some(self.target));
+        let age = refused_ms.map(|ms| Duration::from_millis(now_ms().saturating_sub(ms)));
+        let is_recent = |age: Option<Duration>| age.is_some_and(|age| age < RETRIED_WITHIN);
+        self.caller.is_head
+            && self.resolves_name()
+            && is_recent(age)
+            && is_recent(self.upstream.responded_at().map(|at| at.elapsed()))
+    }
+
+    /// The client's time may be shorter than the registry's.
+    async fn held_at_deadline(&self) -> Option<LookupAnswer> {
+        if !self.is_silent() {
+            return None;
+        }
+        let last_known = self
+            .service
+            .0
+            .resolver
+            .last_known(self.repository, self.target);
+        let found = timeout(LAST_KNOWN_WAIT, last_known).await.ok()??;
+        Some(LookupAnswer::Found(PublicContent {
+            stale: true,
+            outage: Some(FailureCause::TimedOut),
+            ..found
+        }))
+    }
+
+    /// The client's `Authorization` header for the registry.
+    async fn credential(&self) -> LoginOutcome {
+        let Some(login) = self.login() else {
+            return Ok(self.caller.headers.get(header::AUTHORIZATION).cloned());
+        };
+        let (logins, client) = (self.service.logins(), (self.repository, login));
+        logins
+            .authorization(
+                &self.upstream,
+                client,
+                self.resolves_name(),
+                self.caller.deadline,
+            )
+            .await
+    }
+
+    /// Signs in. A slow token service is no outage, so the sign-in is overdue only if the registry itself does not answer either.
+    async fn sign_in(&self) -> LoginOutcome {
+        let is_known_silent = digest_of(self.target).is_some() && self.is_silent();
+        let watch_registry = async {
+            if !is_known_silent {
+                sleep(PING_AFTER).await;
+            }
+            let mut ping = Watched::new(self.upstream.forward(self.head()));
+            if ping.in_time().await.is_none() || self.upstream.is_cut_off() {
+                Overdue::report();
+            }
+            std::future::pending().await
+        };
+        let mut sign_in = Watched::new(self.credential());
+        let outcome = tokio::select! {
+            biased;
+            outcome = sign_in.finish() => outcome,
+            never = watch_registry => never,
+        };
+        match outcome {
+            Err(LoginFailure::Slow) if is_known_silent => {
+                Err(LoginFailure::Registry(FailureCause::TimedOut))
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// A `HEAD` of the target without credentials.
+    fn head(&self) -> RegistryRequest {
+        RegistryRequest::get(&self.repository.name, self.target.into()).head()
+    }
+
+    /// Whether the repository's last request has got no answer. Only then does the end of the client's time show an outage.
+    fn is_silent(&self) -> bool {
+        self.upstream.is_silent(Some(&self.repository.name))
+    }
+
+    /// The request under which the client may have grants. It costs no sign-in.
+    async fn last_request(&self) -> Option<AccessRequest> {
+        let credential = match self.login() {
+            Some(login) => self.service.logins().last(self.repository, login).await?,
+            None if self.uses_operators_account() => {
+                self.upstream
+                    .last_operator_header(&self.repository.name)
+                    .await?
+            }
+            None => self.caller.headers.get(header::AUTHORIZATION)?.clone(),
+        };
+        self.may_send(&credential)
+            .then(|| self.request(Some(credential)))
+    }
+
+    fn may_send(&self, credential: &HeaderValue) -> bool {
+        !is_basic(credential) || self.caller.may_send_passwords || self.uses_operators_account()
+    }
+
+    fn request(&self, credential: Option<HeaderValue>) -> AccessRequest {
+        let mut headers = self.caller.headers.clone();
+        if self.uses_operators_account() {
+            headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
+        }
+        if let Some(credential) = credential {
+            headers.insert(header::AUTHORIZATION, credential);
+        }
+        AccessRequest {
+            repository: self.repository.clone(),
+            target: self.target.clone(),
+            headers,
+            is_head: self.caller.is_head,
+        }
+    }
+
+    async fn known_challenge(&self) -> Option<UpstreamRefusal> {
+        match self.upstream.last_challenge(&self.repository.name).await {
+            Some((challenge, demands_token)) => (demands_token
+                && (self.caller.issues_tokens || challenge.demands_token()))
+            .then_some(challenge),
+            // A failure of the token service ends the memory of its challenge, and the client may have a grant.
+            None => (self.caller.issues_tokens
+                && self.service.logins().has_any(self.repository)
+                && self.checker()?.knows(self.repository, self.target))
+            .then(|| UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)),
+        }
+    }
+
+    async fn own_reply(&self) -> OwnReply {
+        if self.kind == CallerKind::Anonymous
+            && self.login().is_none()
+            && let Some(challenge) = self.known_challenge().await
+        {
+            return OwnReply::KnownChallenge(challenge);
+        }
+        let credential = match self.sign_in().await {
+            Ok(credential) => credential,
+            Err(failure) => return OwnReply::LoginFailed(failure),
+        };
+        let Some(checker) = self.checker() else {
+            return OwnReply::NoCredentials(None);
+        };
+        let send = |credential: Option<HeaderValue>| async move {
+            let answer = self
+                .in_time(checker.ask(self.request(credential.clone())))
+                .await;
+            if let (Some(login), Some(OwnAnswer::Granted(_) | OwnAnswer::Refused(_))) =
+                (self.login(), &answer)
+            {
+                self.service
+                    .logins()
+                    .record_answer(self.repository, login, credential)
+                    .await;
+            }
+            let late = if self.is_silent() {
+                FailureCause::TimedOut
+            } else {
+                FailureCause::Pending
+            };
+            OwnReply::Answer(answer.unwrap_or(OwnAnswer::Outage(late)))
+        };
+        if self.uses_operators_account() {
+            let sent =
+                self.upstream
+                    .as_operator(&self.repository.name, self.caller.deadline, |header| {
+                        send(Some(header))
+                    });
+            return match Box::pin(sent).await {
+                Ok(reply) => reply.unwrap_or(OwnReply::NoCredentials(None)),
+                Err(error) => OwnReply::NoCredentials(Some(ResolveError::Unavailable(
+                    error.failure_cause().with_detail(with_causes(&error)),
+                ))),
+            };
+        }
+        match credential {
+            Some(credential) if !self.may_send(&credential) => {
+                OwnReply::NoCredentials(Some(ResolveError::AccessUnknown(None)))
+            }
+            // The registry demands no credential that this client has.
+            None if self.has_followed_challenge() => OwnReply::NoCredentials(None),
+            credential => send(credential).await,
+        }
+    }
+
+    /// Boxed, since few requests take these steps.
+    async fn in_time<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+        timeout_at(self.caller.deadline, Box::pin(step)).await.ok()
+    }
+}
+
+impl AnswerSources for ResolveCall<'_> {
+    fn look_up(
+        &self,
+        facts: &ResolutionFacts,
+        purpose: LookupPurpose,
+    ) -> BoxFuture<'_, SharedAnswer> {
+        Box::pin(self.shared_answer(*facts, purpose))
+    }
+
+    fn ask(&self) -> BoxFuture<'_, OwnReply> {
+        Box::pin(self.own_reply())
+    }
+
+    fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>> {
+        Box::pin(async {
+            let is_public = |repository: &Repository| self.service.0.resolver.is_public(repository);
+            self.checker()?
+                .in_outage(self.last_request().await?, is_public)
+        })
+    }
+
+    fn token_service_fails(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let check = self.upstream.check_token_service(&self.repository.name);
+            match self.in_time(timeout(timeouts::SLOW_REGISTRY, check)).await {
+                Some(Ok(Ok(()))) => false,
+                Some(Ok(Err(error))) => {
+                    tracing::warn!(source = %self.repository, error = %with_causes(&error), "the registry's token service does not answer");
+                    true
+                }
+                Some(Err(_)) => true,
+                // The client's time is up, which says nothing about the service.
+                None => false,
+            }
+        })
+    }
+
+    fn anonymous_request_fails(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let mut head = Watched::new(self.upstream.forward(self.head().anonymous()));
+            match self.in_time(head.in_time()).await {
+                Some(Some(Err(error))) => {
+                    !error.is_about_credentials() && error.failure_cause() != FailureCause::Pending
+                }
+                Some(None) => true,
+                Some(Some(Ok(_))) | None => false,
+            }
+        })
+    }
+
+    /// Some caches send no byte of a layer before they have all of it. A client waits for that if it has the headers.
+    fn unchecked_blob(&self) -> BoxFuture<'_, Option<Resolved>> {
+        Box::pin(async {
+            let ResolveTarget::Blob(digest) = *self.target else {
+                return None;
+            };
+            if self.caller.is_head || self.kind == CallerKind::Operator {
+                return None;
+            }
+            let request = self.last_request().await?;
+            let size = self.checker()?.expected_size(&request, digest).await?;
+            Some(Resolved::Unchecked(Box::new(request), size))
+        })
+    }
+
+    fn withdraw(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.service.0.resolver.withdraw_unless_sent(
+            self.repository,
+            self.target,
+            self.began_at,
+        ))
+    }
+}

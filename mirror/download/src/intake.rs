@@ -1,0 +1,93 @@
+//! Feeds the reads of all downloads on this node to the [`ReadParallelism`] of their upstream host.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use darner_mirror_exchange::parallelism::{ReadParallelism, ReadWidth};
+use darner_proto::file::ContentOrigin;
+use darner_proto::id::TaskId;
+use parking_lot::Mutex;
+use url::Url;
+
+/// The hosts for which a result is kept.
+const MAX_HOSTS: usize = 64;
+
+/// The most recently read host comes first. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct UpstreamIntake(Arc<Mutex<VecDeque<Arc<HostIntake>>>>);
+
+#[derive(Debug)]
+struct HostIntake {
+    name: String,
+    epoch: Instant,
+    parallelism: Mutex<ReadParallelism>,
+}
+
+/// Counts as a running read until it is dropped.
+#[derive(Debug)]
+pub(crate) struct MeasuredRead {
+    host: Arc<HostIntake>,
+    parallel: Option<TaskId>,
+}
+
+impl UpstreamIntake {
+    /// `parallel` is the read's download, if that can use several connections.
+    pub(crate) fn begin(
+        &self,
+        origin: Option<&ContentOrigin>,
+        parallel: Option<TaskId>,
+    ) -> MeasuredRead {
+        let name = origin.and_then(host_of).unwrap_or_default();
+        let mut hosts = self.0.lock();
+        let known = hosts.iter().position(|host| host.name == name);
+        let host = known.and_then(|at| hosts.remove(at)).unwrap_or_else(|| {
+            Arc::new(HostIntake {
+                name,
+                epoch: Instant::now(),
+                parallelism: Mutex::default(),
+            })
+        });
+        hosts.truncate(MAX_HOSTS - 1);
+        hosts.push_front(host.clone());
+        host.parallelism
+            .lock()
+            .began(host.epoch.elapsed(), parallel);
+        MeasuredRead { host, parallel }
+    }
+}
+
+fn host_of(origin: &ContentOrigin) -> Option<String> {
+    match origin {
+        ContentOrigin::Repository(repository) => Some(repository.registry.to_string()),
+        ContentOrigin::File(file) => {
+            Some(Url::parse(&file.url).ok()?.origin().ascii_serialization())
+        }
+    }
+}
+
+impl MeasuredRead {
+    pub(crate) fn answered(&self) {
+        self.host.parallelism.lock().answered();
+    }
+
+    pub(crate) fn received(&self, bytes: u64) {
+        self.host
+            .parallelism
+            .lock()
+            .received(self.host.epoch.elapsed(), bytes);
+    }
+
+    pub(crate) fn width(&self) -> ReadWidth {
+        self.host.parallelism.lock().width()
+    }
+}
+
+impl Drop for MeasuredRead {
+    fn drop(&mut self) {
+        self.host
+            .parallelism
+            .lock()
+            .ended(self.host.epoch.elapsed(), self.parallel);
+    }
+}

@@ -1,0 +1,100 @@
+//! Download metrics.
+
+use darner_mirror_resolve::served_from::ServedFrom;
+use darner_proto::scheduler::{FailureKind, Outcome};
+use darner_service::metrics::MetricsRegistry;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+
+/// Counters of all downloads. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct DownloadMetrics {
+    fetched_bytes: Family<FromLabel, Counter>,
+    pieces: Family<FromLabel, Counter>,
+    piece_failures: Family<FailureLabel, Counter>,
+    tasks: Family<OutcomeLabel, Counter>,
+    running: Gauge,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FromLabel {
+    source: ServedFrom,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FailureLabel {
+    kind: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OutcomeLabel {
+    outcome: &'static str,
+}
+
+impl DownloadMetrics {
+    pub fn new(metrics: &MetricsRegistry) -> Self {
+        let new = Self::default();
+        metrics.register(|registry| {
+            registry.register(
+                "fetched_bytes",
+                "Bytes of verified pieces received, by source",
+                new.fetched_bytes.clone(),
+            );
+            registry.register(
+                "pieces",
+                "Verified pieces received, by source",
+                new.pieces.clone(),
+            );
+            registry.register(
+                "piece_failures",
+                "Failed requests to parents, by kind of failure",
+                new.piece_failures.clone(),
+            );
+            registry.register("tasks", "Finished downloads, by outcome", new.tasks.clone());
+            registry.register(
+                "tasks_running",
+                "Downloads in progress",
+                new.running.clone(),
+            );
+        });
+        metrics.add_figures(&new, |new, figures| {
+            figures.running = new.running.get().try_into().unwrap_or(0);
+        });
+        new
+    }
+
+    pub(crate) fn piece(&self, from: ServedFrom, bytes: u64) {
+        let label = FromLabel { source: from };
+        self.pieces.get_or_create(&label).inc();
+        self.fetched_bytes.get_or_create(&label).inc_by(bytes);
+    }
+
+    pub(crate) fn piece_failed(&self, kind: FailureKind) {
+        let kind = match kind {
+            FailureKind::Unreachable => "unreachable",
+            FailureKind::Slow => "slow",
+            FailureKind::WrongBytes => "wrong_bytes",
+            FailureKind::WrongLength => "wrong_length",
+            FailureKind::NotHeld => "not_held",
+        };
+        self.piece_failures
+            .get_or_create(&FailureLabel { kind })
+            .inc();
+    }
+
+    pub(crate) fn began(&self) {
+        self.running.inc();
+    }
+
+    pub(crate) fn ended(&self, outcome: Outcome) {
+        self.running.dec();
+        let outcome = match outcome {
+            Outcome::Complete => "complete",
+            Outcome::Failed => "failed",
+            Outcome::Abandoned => "abandoned",
+        };
+        self.tasks.get_or_create(&OutcomeLabel { outcome }).inc();
+    }
+}

@@ -1,0 +1,425 @@
+//! One pull: which requests belong to it, and its record.
+//!
+//! Each moment of a pull is shared equally by its open requests, and goes to what these waited for. Without an open request,
+//! the pull waits for the client. So the waits add up to the duration, and a layer that runs alone weighs most.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use darner_mirror_content::observer::PullTarget;
+use darner_mirror_download::waits::Bottleneck;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::pulls::{
+    FastUnpack, MAX_LAYERS, PullId, PullKind, PullOutcome, PullProblem, PullRecord, PulledLayer,
+    SourceBytes, WaitCause, WaitTimes, bounded_text,
+};
+
+use super::layer::{LayerRead, TrackedLayer};
+use super::{EndedPull, ManifestListing, RequestStart, RequestSummary};
+use crate::NamedWaits;
+
+const SECOND: u64 = 1_000_000;
+/// A pull without a request for this long has ended.
+const QUIET: u64 = 2 * SECOND;
+/// The same after a challenge: the client may be fetching a token.
+const QUIET_AFTER_CHALLENGE: u64 = 10 * SECOND;
+/// How long an ended pull can be continued, and how long repeated checks of a name count as one.
+const LINGER: u64 = 60 * SECOND;
+/// More than the 127 layers that runtimes allow. Of a model's further files only the sums are kept.
+const MAX_TRACKED_LAYERS: usize = 160;
+const MAX_MANIFESTS: usize = 32;
+const MAX_PROBLEMS: usize = 8;
+
+/// Whether a request belongs to a pull.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestFit {
+    Expected,
+    /// If no pull expects it.
+    Possible,
+    No,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct TrackedPull {
+    key: u64,
+    id: PullId,
+    kind: PullKind,
+    client: String,
+    repository: Repository,
+    first_target: PullTarget,
+    /// `None` until a request was resolved.
+    is_private: Option<bool>,
+    manifests: Vec<Arc<ManifestListing>>,
+    layers: Vec<TrackedLayer>,
+    /// The number and the bytes of layers that are no longer tracked.
+    untracked: (u64, SourceBytes),
+    /// The targets whose last requests have failed.
+    problems: Vec<(PullTarget, PullProblem, String)>,
+    /// Whether the client left before the last response.
+    is_abandoned: bool,
+    started_ms: u64,
+    began_at: u64,
+    changed_at: u64,
+    requests: u64,
+    open: u64,
+    /// The time that a request would have been given if it had been open from the start.
+    share: u64,
+    waits: NamedWaits,
+    is_unpacking: bool,
+    fast_unpack: Option<FastUnpack>,
+    has_ended: bool,
+    /// Outcome, bytes and waits at the previous end.
+    counted: (PullOutcome, SourceBytes, WaitTimes),
+}
+
+impl TrackedPull {
+    pub(super) fn new(now: u64, start: &RequestStart<'_>) -> Self {
+        Self {
+            key: start.key,
+            id: start.unused_id,
+            kind: start.kind,
+            client: bounded_text(start.client),
+            repository: start.repository.clone(),
+            first_target: start.target.clone(),
+            is_private: None,
+            manifests: Vec::new(),
+            layers: Vec::new(),
+            untracked: Default::default(),
+            problems: Vec::new(),
+            is_abandoned: false,
+            started_ms: start.unix_ms,
+            began_at: now,
+            changed_at: now,
+            requests: 0,
+            open: 0,
+            share: 0,
+            waits: NamedWaits::default(),
+            is_unpacking: false,
+            fast_unpack: None,
+            has_ended: false,
+            counted: (
+                PullOutcome::Running,
+                SourceBytes::default(),
+                WaitTimes::default(),
+            ),
+        }
+    }
+
+    pub(super) fn id(&self) -> PullId {
+        self.id
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.open == 0 && !self.is_unpacking
+    }
+
+    pub(super) fn is_expired(&self, now: u64) -> bool {
+        self.has_ended && now >= self.changed_at + LINGER
+    }
+
+    pub(super) fn fit(&self, now: u64, start: &RequestStart<'_>) -> RequestFit {
+        if self.key != start.key {
+            return RequestFit::No;
+        }
+        let is_young = now < self.began_at + LINGER;
+        let is_resolving = is_young && self.layers.is_empty();
+        let is_repeated = is_resolving && !self.has_ended && start.target == self.first_target;
+        let is_not_mirrored = matches!(
+            self.problems.first(),
+            Some((_, PullProblem::NotMirrored, _))
+        );
+        let lists = |digest| self.manifests.iter().any(|manifest| manifest.lists(digest));
+        let mut whole = self.layers.iter().filter(|layer| layer.is_whole());
+        let (is_expected, is_possible) = match &start.target {
+            _ if self.kind == PullKind::Preheat || is_repeated => (true, true),
+            PullTarget::Manifest(Reference::Tag(_)) => (false, false),
+            PullTarget::Manifest(Reference::Digest(digest)) if self.has_manifest(digest) => (
+                is_resolving && (!self.has_ended || self.tag().is_some()),
+                false,
+            ),
+            // containerd goes on asking a mirror that has refused the tag.
+            PullTarget::Manifest(Reference::Digest(digest)) => (
+                lists(digest),
+                is_resolving && self.manifests.is_empty() && (!self.has_ended || is_not_mirrored),
+            ),
+            PullTarget::Blob(digest) if whole.any(|layer| layer.digest == *digest) => {
+                (false, !self.has_ended)
+            }
+            // A client that has the image's manifest does not ask for it.
+            PullTarget::Blob(digest) => (
+                lists(digest),
+                self.manifests.iter().all(|manifest| manifest.is_index),
+            ),
+            PullTarget::ModelInfo => (false, is_resolving || (is_young && !self.has_ended)),
+            PullTarget::ModelFile(path) => (
+                false,
+                !self.has_ended || !whole.any(|layer| layer.path == *path),
+            ),
+        };
+        match (is_expected, is_possible) {
+            (true, _) => RequestFit::Expected,
+            (false, true) => RequestFit::Possible,
+            (false, false) => RequestFit::No,
+        }
+    }
+
+    pub(super) fn begin_request(&mut self, now: u64, target: PullTarget) -> RequestSummary {
+        self.advance(now);
+        self.has_ended = false;
+        self.requests += 1;
+        self.open += 1;
+        RequestSummary {
+            pull: self.id,
+            pull_began_at: self.began_at,
+            began_at: now,
+            target,
+            share_before: self.share,
+            waits: NamedWaits::default(),
+            layer: None,
+            problem: None,
+            is_answered: false,
+        }
+    }
+
+    pub(super) fn resolved(
+        &mut self,
+        repository: &Repository,
+        is_private: bool,
+        manifest: Option<Arc<ManifestListing>>,
+    ) {
+        *self.is_private.get_or_insert(is_private) |= is_private;
+        // A model's branch leads to a commit, which is another repository.
+        if self.repository != *repository && self.layers.is_empty() {
+            self.repository = repository.clone();
+            self.manifests.clear();
+        }
+        let has_room = self.manifests.len() < MAX_MANIFESTS;
+        let Some(manifest) = manifest else {
+            return;
+        };
+        match self
+            .manifests
+            .iter_mut()
+            .find(|known| known.digest == manifest.digest)
+        {
+            // After a `HEAD` only its digest may be known.
+            Some(known) => *known = manifest,
+            None if has_room => self.manifests.push(manifest),
+            None => {}
+        }
+    }
+
+    /// Returns the bytes that the request adds.
+    pub(super) fn end_request(&mut self, now: u64, request: &RequestSummary) -> u64 {
+        self.advance(now);
+        self.open -= 1;
+        let waits = request
+            .waits
+            .times
+            .scaled_to(self.share - request.share_before);
+        self.waits.add(waits, request.waits.limit.0);
+        self.is_abandoned = !request.is_answered;
+        if request.is_answered {
+            self.problems
+                .retain(|(target, ..)| *target != request.target);
+        }
+        if let Some((problem, detail)) = request.problem.clone() {
+            self.problems
+                .push((request.target.clone(), problem, detail));
+            self.problems.truncate(MAX_PROBLEMS);
+        }
+        let read = request.layer.as_ref();
+        read.map_or(0, |read| self.layer(request, read).add(now, request, read))
+    }
+
+    pub(super) fn begin_unpack(&mut self) {
+        (self.is_unpacking, self.has_ended) = (true, false);
+    }
+
+    pub(super) fn end_unpack(&mut self, now: u64, outcome: FastUnpack) {
+        self.advance(now);
+        (self.is_unpacking, self.fast_unpack) = (false, Some(outcome));
+    }
+
+    pub(super) fn end_if_quiet(&mut self, now: u64) -> Option<EndedPull> {
+        if self.has_ended || !self.is_idle() || now < self.changed_at + self.quiet_time() {
+            return None;
+        }
+        self.has_ended = true;
+        let record = self.record();
+        let counted = (record.outcome, record.bytes, record.waits_ms);
+        let (outcome, bytes, waits) = std::mem::replace(&mut self.counted, counted);
+        // The proportions of a layer's sources may have changed since.
+        let served = record
+            .bytes
+            .since(&bytes)
+            .scaled_to(record.bytes.total() - bytes.total());
+        let (served, waited_ms) = match self.kind {
+            PullKind::Pull => (served, record.waits_ms.since(&waits)),
+            PullKind::Preheat => Default::default(),
+        };
+        Some(EndedPull {
+            is_update: outcome != PullOutcome::Running,
+            is_new_outcome: outcome != record.outcome,
+            served,
+            waited_ms,
+            record,
+        })
+    }
+
+    /// The record so far; `None` if the pull has ended.
+    pub(super) fn running(&self, now: u64, open: &[RequestSummary]) -> Option<PullRecord> {
+        let mut pull = (!self.has_ended).then(|| self.clone())?;
+        for request in open.iter().filter(|request| request.pull == self.id) {
+            pull.end_request(now, request);
+        }
+        pull.problems.clear();
+        Some(PullRecord {
+            outcome: PullOutcome::Running,
+            ..pull.record()
+        })
+    }
+
+    fn advance(&mut self, now: u64) {
+        let time = now - std::mem::replace(&mut self.changed_at, now);
+        match time.checked_div(self.open) {
+            Some(share) => self.share += share,
+            None => self.waits.book(Bottleneck::Client, time),
+        }
+    }
+
+    fn layer(&mut self, request: &RequestSummary, read: &LayerRead) -> &mut TrackedLayer {
+        if let Some(at) = self
+            .layers
+            .iter()
+            .position(|layer| layer.digest == read.digest)
+        {
+            return &mut self.layers[at];
+        }
+        let interest = |at: &usize| (!self.layers[*at].is_whole(), self.layers[*at].duration());
+        if self.layers.len() == MAX_TRACKED_LAYERS
+            && let Some(shortest) = (0..MAX_TRACKED_LAYERS).min_by_key(interest)
+        {
+            self.untracked.0 += 1;
+            self.untracked.1 += self.layers.swap_remove(shortest).bytes();
+        }
+        let at = self.layers.len();
+        self.layers.push(TrackedLayer::new(request, read));
+        &mut self.layers[at]
+    }
+
+    fn quiet_time(&self) -> u64 {
+        let has_all = |image: &ManifestListing| {
+            !self.layers.is_empty() && self.whole_layers_of(image) == image.entries.len()
+        };
+        match self.problems.first() {
+            Some((_, PullProblem::NoCredentials, _)) => QUIET_AFTER_CHALLENGE,
+            None if self.image().is_some_and(has_all) => 0,
+            _ => QUIET,
+        }
+    }
+
+    fn tag(&self) -> Option<&Tag> {
+        match &self.first_target {
+            PullTarget::Manifest(Reference::Tag(tag)) => Some(tag),
+            _ => None,
+        }
+    }
+
+    fn has_manifest(&self, digest: &Digest) -> bool {
+        self.manifests
+            .iter()
+            .any(|manifest| manifest.digest == *digest)
+    }
+
+    fn whole_layers_of(&self, image: &ManifestListing) -> usize {
+        let whole = self.layers.iter().filter(|layer| layer.is_whole());
+        whole.filter(|layer| image.lists(&layer.digest)).count()
+    }
+
+    /// The manifest of which most was pulled: clients also read those of other platforms, and attestations.
+    fn image(&self) -> Option<&ManifestListing> {
+        let images = self
+            .manifests
+            .iter()
+            .map(Arc::as_ref)
+            .filter(|manifest| !manifest.is_index);
+        images.min_by_key(|image| {
+            let layers = self
+                .layers
+                .iter()
+                .filter(|layer| image.lists(&layer.digest));
+            Reverse(layers.map(|layer| layer.size).fold(0, u64::saturating_add))
+        })
+    }
+
+    fn outcome(&self) -> PullOutcome {
+        match self.problems.first() {
+            Some((_, problem, _)) => problem.outcome(),
+            None if self.is_abandoned || self.layers.iter().any(|layer| layer.is_cut) => {
+                PullOutcome::Cancelled
+            }
+            None if self.layers.is_empty() => PullOutcome::Checked,
+            None => PullOutcome::Complete,
+        }
+    }
+
+    fn timeline(&self) -> Vec<PulledLayer> {
+        let mut longest: Vec<_> = self.layers.iter().collect();
+        longest.sort_by_key(|layer| Reverse(layer.duration()));
+        longest.truncate(MAX_LAYERS);
+        let mut layers: Vec<_> = longest
+            .iter()
+            .map(|layer| layer.record(self.began_at))
+            .collect();
+        layers.sort_by_key(|layer| layer.start_ms);
+        layers
+    }
+
+    fn record(&self) -> PullRecord {
+        let (untracked, mut bytes) = self.untracked;
+        self.layers.iter().for_each(|layer| bytes += layer.bytes());
+        let duration_ms = (self.changed_at - self.began_at).div_ceil(1000);
+        let waits_ms = self.waits.times.scaled_to(duration_ms);
+        let index = self
+            .manifests
+            .first()
+            .filter(|first| first.is_index)
+            .map(|index| index.digest);
+        let requested = match self.first_target {
+            PullTarget::Manifest(Reference::Digest(digest)) => Some(digest),
+            _ => None,
+        };
+        let (problem, detail) = match self.problems.first() {
+            Some((_, problem, detail)) => (Some(*problem), detail.as_str()),
+            None if waits_ms.largest() == Some(WaitCause::Limit) => (None, self.waits.limit.0),
+            None => (None, ""),
+        };
+        PullRecord {
+            id: self.id,
+            kind: self.kind,
+            repository: self.repository.clone(),
+            tag: self.tag().cloned(),
+            digest: self
+                .image()
+                .map(|image| image.digest)
+                .or(index)
+                .or(requested),
+            index,
+            private: self.is_private.unwrap_or(true),
+            client: self.client.clone(),
+            started_ms: self.started_ms,
+            duration_ms,
+            outcome: self.outcome(),
+            problem,
+            detail: detail.to_owned(),
+            requests: self.requests,
+            bytes,
+            waits_ms,
+            layers: self.timeline(),
+            layers_left_off: untracked + self.layers.len().saturating_sub(MAX_LAYERS) as u64,
+            fast_unpack: self.fast_unpack.clone(),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! A request for content as the handlers see it, and the refusals that fit it.
+
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use darner_mirror_content::observer::ObservedRequest;
+use darner_mirror_http::BodyOutlet;
+use darner_proto::peer::FailureCause;
+use darner_proto::pulls::PullProblem;
+use tokio::time::Instant;
+
+use crate::logins::SentLogin;
+use crate::refusal::{OciErrorCode, RegistryRefusal};
+use crate::request::{ContentRequest, RequestedObject};
+
+#[derive(Debug)]
+pub(crate) struct RegistryCall<'a> {
+    pub(crate) request: &'a ContentRequest,
+    pub(crate) method: &'a Method,
+    pub(crate) path: &'a str,
+    pub(crate) headers: &'a HeaderMap,
+    pub(crate) sent: &'a SentLogin,
+    /// Whether the mirror names itself as this client's token service.
+    pub(crate) issues_tokens: bool,
+    /// The time by which the client gets a response.
+    pub(crate) deadline: Instant,
+    pub(crate) outlet: &'a BodyOutlet,
+    pub(crate) pull: Option<&'a dyn ObservedRequest>,
+}
+
+impl RegistryCall<'_> {
+    pub(crate) fn is_head(&self) -> bool {
+        self.method == Method::HEAD
+    }
+
+    pub(crate) fn agent(&self) -> &str {
+        self.headers
+            .get(header::USER_AGENT)
+            .and_then(|agent| agent.to_str().ok())
+            .unwrap_or_default()
+    }
+
+    /// The refusal on which all clients fall back to the registry.
+    pub(crate) fn unavailable(&self, message: &str) -> RegistryRefusal {
+        self.record_problem(PullProblem::Unavailable, message);
+        let refusal = match &self.request.object {
+            RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
+            RequestedObject::Manifest(_) => {
+                RegistryRefusal::unavailable(OciErrorCode::ManifestUnknown, message)
+            }
+            RequestedObject::Tags | RequestedObject::Referrers(_) => {
+                RegistryRefusal::unavailable(OciErrorCode::NameUnknown, message)
+            }
+        };
+        RegistryRefusal {
+            is_outage: true,
+            ..refusal
+        }
+    }
+
+    pub(crate) fn unavailable_by(&self, message: &str, problem: Option<String>) -> RegistryRefusal {
+        let Some(text) = problem else {
+            return self.unavailable(message);
+        };
+        self.record_problem(PullProblem::Unavailable, &text);
+        self.unavailable(&format!("{message}. {text}"))
+    }
+
+    /// The refusal in an outage. Its text does not show whether the node has private content of that name.
+    pub(crate) fn not_held(&self, cause: FailureCause, problem: Option<String>) -> RegistryRefusal {
+        let cause = match cause {
+            FailureCause::Pending => FailureCause::TimedOut,
+            cause => cause,
+        };
+        self.unavailable_by(
+            &format!("{cause}, and the content is not held here"),
+            problem,
+        )
+    }
+
+    /// The same status as for content that cannot be served, so that clients fall back to another
+    /// source.
+    pub(crate) fn blocked(&self) -> RegistryRefusal {
+        let message = "the rules of this cluster block this content";
+        match &self.request.object {
+            RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
+            RequestedObject::Manifest(_)
+            | RequestedObject::Tags
+            | RequestedObject::Referrers(_) => {
+                RegistryRefusal::new(StatusCode::FORBIDDEN, OciErrorCode::Denied, message)
+            }
+        }
+    }
+
+    pub(crate) fn not_found(&self) -> RegistryRefusal {
+        let ContentRequest { repository, .. } = self.request;
+        match &self.request.object {
+            RequestedObject::Manifest(reference) => {
+                RegistryRefusal::no_manifest(format!("{repository} has no manifest {reference}"))
+            }
+            RequestedObject::Blob(digest) => {
+                RegistryRefusal::no_blob(format!("{repository} has no blob {digest}"))
+            }
+            RequestedObject::Tags | RequestedObject::Referrers(_) => RegistryRefusal::new(
+                StatusCode::NOT_FOUND,
+                OciErrorCode::NameUnknown,
+                format!("there is no {repository}"),
+            ),
+        }
+    }
+}

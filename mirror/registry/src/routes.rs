@@ -1,0 +1,74 @@
+//! The routes of the registry front end, and the order of their layers.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::HeaderValue;
+use axum::middleware::from_fn_with_state;
+use axum::routing::any;
+use axum::{Extension, Router};
+use darner_mirror_frontend::layers::admission::{AdmissionRule, admit};
+use darner_mirror_frontend::layers::metrics::RequestKind;
+use http::Response;
+use tower::util::MapResponseLayer;
+
+use crate::identify::{Proxied, identify, refuse_busy};
+use crate::no_content::{ping, unknown_path};
+use crate::{RegistryFront, holders, logins, serve};
+
+impl RegistryFront {
+    /// The routes at the mirror's own address.
+    pub fn routes(self: &Arc<Self>) -> Router {
+        let routes = self
+            .distribution_api()
+            .route("/token", any(logins::serve_token))
+            .route("/token/{*registry}", any(logins::serve_token))
+            .route("/holders/{*digest}", any(holders::serve));
+        self.with_common_layers(routes)
+    }
+
+    /// The routes for clients of the forward proxy.
+    pub fn proxied_routes(self: &Arc<Self>) -> Router {
+        self.with_common_layers(self.distribution_api().layer(Extension(Proxied)))
+    }
+
+    pub(crate) fn distribution_api(self: &Arc<Self>) -> Router<Arc<Self>> {
+        let admission = AdmissionRule {
+            accounting: self.accounting.clone(),
+            refuse: refuse_busy,
+        };
+        // A request passes these from the first to the last.
+        let layers = (
+            from_fn_with_state(self.clone(), identify),
+            from_fn_with_state(admission, admit),
+        );
+        Router::new()
+            .route("/v2", any(ping))
+            .route("/v2/", any(ping))
+            // A repository's name has slashes, so one route stands for these four:
+            //   /v2/{name}/manifests/{reference}    /v2/{name}/tags/list
+            //   /v2/{name}/blobs/{digest}           /v2/{name}/referrers/{digest}
+            .route(
+                "/v2/{*name_and_object}",
+                any(serve::serve).with_state(()).layer(layers),
+            )
+            .fallback(unknown_path)
+    }
+
+    pub(crate) fn with_common_layers(self: &Arc<Self>, routes: Router<Arc<Self>>) -> Router {
+        let routes = routes
+            .with_state(self.clone())
+            .layer(MapResponseLayer::new(mark_response));
+        self.accounting.observe(routes)
+    }
+}
+
+/// Every response has the API's version, and is counted.
+fn mark_response(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(
+        "docker-distribution-api-version",
+        HeaderValue::from_static("registry/2.0"),
+    );
+    response.extensions_mut().get_or_insert(RequestKind::Other);
+    response
+}

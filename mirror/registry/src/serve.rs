@@ -1,0 +1,332 @@
+//! Handles a request up to the headers of its response.
+//!
+//! The header `X-Darner-Source` names the source of the first byte: `store`, `peer`, `seed` or `upstream`. It is
+//! missing for a `HEAD` of a blob that is known but not held.
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
+use axum::response::IntoResponse as _;
+use darner_mirror_content::{
+    Caller, CallerKind, ClientKind, Descriptor, Freshness, ManifestBytes, OpenError, ResolveError,
+};
+use darner_mirror_frontend::layers::metrics::RequestFailure;
+use darner_mirror_frontend::layers::pulls;
+use darner_mirror_frontend::respond::{self, ContentCall, Reply, conditions, insert};
+use darner_mirror_upstream::STALE_WARNING;
+use darner_proto::name::{Reference, RegistryName};
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_proto::pulls::PullProblem;
+use tokio::time::Instant;
+
+use crate::RegistryFront;
+use crate::call::RegistryCall;
+use crate::identify::IdentifiedRequest;
+use crate::refusal::RegistryRefusal;
+use crate::request::{self, ContentRequest, KnownRegistries, RequestedObject};
+
+pub(crate) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+const BYTES: &str = "application/octet-stream";
+const REMOVED: &str = r#"299 - "the registry has removed this; it is the last known version""#;
+
+pub(crate) async fn serve(request: Request<Body>) -> Response<Body> {
+    let (parts, _) = request.into_parts();
+    let identified = IdentifiedRequest::of(&parts);
+    let front = &identified.front;
+    let call = identified.call(&parts);
+    let reply = if front.stays(&call) {
+        Box::pin(front.serve_staying(&call)).await
+    } else {
+        Box::pin(front.serve_content(&call)).await
+    };
+    front
+        .complete(
+            &parts,
+            &call,
+            reply.unwrap_or_else(RegistryRefusal::into_reply),
+        )
+        .await
+}
+
+impl RegistryFront {
+    /// Adds the mirror's challenge to a 401, and applies the client's conditions.
+    pub(crate) async fn complete(
+        &self,
+        parts: &Parts,
+        call: &RegistryCall<'_>,
+        mut reply: Reply,
+    ) -> Response<Body> {
+        if reply.response.status() == StatusCode::UNAUTHORIZED {
+            Box::pin(self.set_challenge(parts, call, &mut reply.response)).await;
+        }
+        if let Some(problem) = pulls::problem_of(reply.response.status(), &parts.headers) {
+            call.record_problem(problem, "");
+        }
+        // For manifests, and for what the registry has answered.
+        if conditions::is_known(&parts.headers, reply.response.headers()) {
+            reply.response = conditions::not_modified(reply.response);
+        }
+        reply.into_response()
+    }
+
+    pub(crate) fn registries(
+        &self,
+    ) -> KnownRegistries<'_, impl Fn(&RegistryName, request::NameMatch) -> bool> {
+        KnownRegistries {
+            known: |name: &RegistryName, by| {
+                self.upstreams.has_entry(name)
+                    || by == request::NameMatch::Pattern && self.upstreams.is_named(name)
+                    || !self.is_public_only && self.content.has_imports_of(name)
+            },
+            takes_unnamed: self.takes_unnamed,
+            default: &self.default_upstream,
+        }
+    }
+
+    pub(crate) async fn serve_content(
+        &self,
+        call: &RegistryCall<'_>,
+    ) -> Result<Reply, RegistryRefusal> {
+        if self.is_public_only {
+            return Box::pin(self.serve_public(call)).await;
+        }
+        let repository = &call.request.repository;
+        let target = match &call.request.object {
+            RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
+            RequestedObject::Blob(digest) => ResolveTarget::Blob(*digest),
+            _ if self.content.is_repository_blocked(repository) => return Err(self.block(call)),
+            RequestedObject::Tags => return self.tag_list(call).await,
+            RequestedObject::Referrers(subject) => {
+                return Box::pin(self.referrers_list(call, subject)).await;
+            }
+        };
+        let was_private = self.content.is_known_private(repository);
+        let asked_at = Instant::now();
+        let resolved = self
+            .content
+            .resolve(repository, &target, self.caller(call))
+            .await;
+        if !was_private && self.content.is_known_private(repository) {
+            self.last_lists.forget(repository);
+        }
+        match resolved {
+            Ok(content) => {
+                self.record_lookup(call, &content, asked_at.elapsed());
+                self.send(call, &content).await
+            }
+            Err(error) => {
+                let challenge = Box::pin(self.challenge_in_place_of(call, &error)).await;
+                let reply = self.unresolved(call, error).await;
+                challenge.map_or(reply, Ok)
+            }
+        }
+    }
+
+    pub(crate) fn caller(&self, call: &RegistryCall<'_>) -> Caller {
+        Caller {
+            kind: if self.is_public_only {
+                CallerKind::PublicOnly
+            } else {
+                CallerKind::of_client(call.headers)
+            },
+            is_head: call.is_head(),
+            headers: call.upstream_headers(),
+            login: call.sent.login().cloned(),
+            issues_tokens: call.issues_tokens,
+            avoids_challenges: self.avoids_challenges(call),
+            may_send_passwords: self.is_confidential,
+            deadline: call.deadline,
+        }
+    }
+
+    pub(crate) async fn send(
+        &self,
+        call: &RegistryCall<'_>,
+        content: &Descriptor,
+    ) -> Result<Reply, RegistryRefusal> {
+        let mut reply = match &content.manifest {
+            Some(manifest) => self.send_manifest(call, content, manifest),
+            None => self.send_blob(call, content).await?,
+        };
+        let warning = match content.freshness {
+            Freshness::Current => None,
+            Freshness::Stale => Some(STALE_WARNING),
+            Freshness::Removed => Some(REMOVED),
+        };
+        let warning = warning.map(|text| (header::WARNING, HeaderValue::from_static(text)));
+        reply.response.headers_mut().extend(warning);
+        if content.manifest.is_some() && !content.is_private() {
+            self.warn(&call.request.repository, &mut reply).await;
+        }
+        Ok(reply)
+    }
+
+    fn send_manifest(
+        &self,
+        call: &RegistryCall<'_>,
+        content: &Descriptor,
+        manifest: &ManifestBytes,
+    ) -> Reply {
+        self.prefetcher.manifest_served(content);
+        let mut response = Response::new(Body::empty());
+        *response.headers_mut() = describe(content, &manifest.media_type);
+        let length = HeaderValue::from(content.size);
+        response
+            .headers_mut()
+            .insert(header::CONTENT_LENGTH, length);
+        if !call.is_head() {
+            *response.body_mut() = respond::body(self.content.open_manifest(content), call.outlet);
+        }
+        Reply {
+            response,
+            source: Some(manifest.from),
+        }
+    }
+
+    async fn send_blob(
+        &self,
+        call: &RegistryCall<'_>,
+        blob: &Descriptor,
+    ) -> Result<Reply, RegistryRefusal> {
+        let mut described = describe(blob, BYTES);
+        // Ollama reads a blob from the address that its first response names.
+        if call.agent().starts_with("ollama/") {
+            insert(
+                &mut described,
+                header::LOCATION,
+                format!("./{}", blob.digest),
+            );
+        }
+        // Docker names containerd too, if it uses its image store.
+        let client = match call.agent() {
+            _ if self.stays(call) => ClientKind::Staying,
+
+            // A pod's layers do not end up in the node's runtime, so the store needs its own copy.
+            _ if self.is_public_only => ClientKind::Verifying,
+            agent if agent.contains("containerd") => ClientKind::Containerd,
+            _ => ClientKind::Verifying,
+        };
+        let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
+        if wants_all && !conditions::is_known(call.headers, &described) {
+            self.prefetcher
+                .blob_requested(blob, self.caller(call), client);
+        }
+        let content_call = ContentCall {
+            method: call.method,
+            headers: call.headers,
+            client,
+            multipart: true,
+            can_restart: false,
+            deadline: call.deadline,
+            outlet: call.outlet,
+            pull: call.pull,
+        };
+        match respond::respond(&self.content, content_call, blob, &described).await {
+            Ok(reply) if reply.response.status() == StatusCode::RANGE_NOT_SATISFIABLE => {
+                Err(RegistryRefusal::outside(blob.size))
+            }
+            Ok(reply) => Ok(reply),
+            Err(OpenError::Blocked) => Err(self.block(call)),
+            Err(error) => {
+                self.failed(RequestFailure::Source);
+                let problem = match error {
+                    OpenError::Upstream(cause) => self.connect_problem(call, cause),
+                    OpenError::NoSource | OpenError::TimedOut => {
+                        self.connect_problem(call, FailureCause::Unreachable)
+                    }
+                    _ => None,
+                };
+                Err(call.unavailable_by(&error.to_string(), problem))
+            }
+        }
+    }
+
+    /// The reply if the content service has no content for this client. Refusals are the registry's own where possible.
+    pub(crate) async fn unresolved(
+        &self,
+        call: &RegistryCall<'_>,
+        error: ResolveError,
+    ) -> Result<Reply, RegistryRefusal> {
+        match error {
+            ResolveError::Blocked => Err(self.block(call)),
+            ResolveError::NotFound => Err(call.not_found()),
+            ResolveError::NotPublic | ResolveError::Undescribed => {
+                match self.known_challenge(call).await {
+                    Some(challenge) => Ok(challenge),
+                    None => self.forward(call).await,
+                }
+            }
+            ResolveError::Refused(refusal) => self.pass_refusal(call, refusal),
+            ResolveError::AccessUnknown(cause) => {
+                self.failed(RequestFailure::Forwarding);
+                let why = cause.map_or_else(String::new, |cause| format!(": {cause}"));
+                let problem = cause.and_then(|cause| self.connect_problem(call, cause));
+                Err(call
+                    .unavailable_by(&format!("access to it cannot be checked now{why}"), problem))
+            }
+            ResolveError::Unavailable(LookupFailure { cause, detail }) => {
+                let ContentRequest {
+                    repository, object, ..
+                } = call.request;
+                tracing::warn!(source = %repository, %object, detail, "cannot resolve a name");
+                self.failed(RequestFailure::Resolve);
+                let upstream = self.upstreams.get(&repository.registry);
+                let problem = self.connect_problem(call, cause);
+                if upstream.is_none_or(|upstream| upstream.is_out_of_reach()) {
+                    call.record_problem(
+                        PullProblem::NotMirrored,
+                        problem.as_ref().unwrap_or(&detail),
+                    );
+                }
+                Err(call.not_held(cause, problem))
+            }
+        }
+    }
+
+    /// The failed connection that explains `cause`, if any. It becomes a problem of the node's health.
+    pub(crate) fn connect_problem(
+        &self,
+        call: &RegistryCall<'_>,
+        cause: FailureCause,
+    ) -> Option<String> {
+        if !matches!(
+            cause,
+            FailureCause::Unreachable | FailureCause::TimedOut | FailureCause::Pending
+        ) {
+            return None;
+        }
+        // A runtime fetches by digest when it has resolved the name at the registry.
+        let is_real = !call.is_head()
+            && matches!(
+                call.request.object,
+                RequestedObject::Blob(_) | RequestedObject::Manifest(Reference::Digest(_))
+            );
+        let upstream = self.upstreams.get(&call.request.repository.registry)?;
+        self.upstreams.report_refusal(&upstream, is_real)
+    }
+
+    fn block(&self, call: &RegistryCall<'_>) -> RegistryRefusal {
+        let ContentRequest {
+            repository, object, ..
+        } = call.request;
+        tracing::info!(source = %repository, %object, "blocked by the manager's rules");
+        self.failed(RequestFailure::Blocked);
+        call.record_problem(PullProblem::Blocked, "");
+        call.blocked()
+    }
+
+    pub(crate) fn failed(&self, failure: RequestFailure) {
+        self.accounting.metrics.failed(failure);
+    }
+}
+
+/// The headers that identify a manifest or a blob.
+fn describe(content: &Descriptor, media_type: &str) -> HeaderMap {
+    // Upstream's media type may contain characters that a header cannot.
+    let media_type = HeaderValue::try_from(media_type).unwrap_or(HeaderValue::from_static(BYTES));
+    let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, media_type)]);
+    let digest = content.registry_digest();
+    insert(&mut headers, CONTENT_DIGEST, digest.to_string());
+    insert(&mut headers, header::ETAG, format!("\"{digest}\""));
+    headers
+}

@@ -1,0 +1,393 @@
+//! Finds out what anonymous clients get for a tag or a digest, and so whether content is public.
+//!
+//! Only content that upstream serves anonymously is recorded and shared. Whether such an answer stands for a client is
+//! decided by the content service. One node, the repository's *owner*, asks upstream for the whole cluster. The
+//! other nodes cache its answers, so that each can answer alone during an outage.
+//!
+//! A look-up uses this node's record if it is fresh. By default a tag's record never is: each look-up has upstream checked,
+//! and [`coalescing`] keeps that to about one request at a time. A request goes on however long it takes; each caller has
+//! its own timeout.
+//!
+//! | module | its job |
+//! |---|---|
+//! | [`lookup`] | asks the owners, the registry and the records in turn |
+//! | [`registry`], [`refusals`] | the requests of one check at the registry, and what they mean |
+//! | [`nodes`], [`owners`] | other nodes, and which of them are trusted |
+//! | [`records`], [`freshness`], [`withdrawals`] | this node's store |
+
+mod answer;
+mod children;
+mod coalescing;
+mod freshness;
+mod learning;
+mod lookup;
+mod nodes;
+mod outage_probe;
+mod owners;
+mod records;
+mod refusals;
+mod registry;
+mod sources;
+#[cfg(test)]
+pub(crate) mod tests;
+mod withdrawals;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_store::ContentStore;
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::Upstreams;
+use darner_proto::digest::Digest;
+use darner_proto::id::Role;
+use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::timeouts;
+use darner_service::clock::now_ms;
+use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, timeout};
+
+use crate::flights::Flights;
+pub use answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
+pub use answer::{digest_of, is_down};
+pub use children::links;
+use coalescing::{NODE_PACING, UPSTREAM_PACING};
+pub use freshness::MAX_STALE_AGE;
+pub use learning::LearnImageOutcome;
+use nodes::OtherNodes;
+use records::{Records, StalenessLimit, public_stale_for};
+use registry::{CheckMethod, RegistryChecks};
+
+/// As a size in the store.
+pub const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
+/// After this time a node that has just started has found a scheduler and other nodes.
+const STARTUP_GRACE: Duration = Duration::from_secs(2);
+
+/// The node's resolver. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Resolver {
+    nodes: Arc<OtherNodes>,
+    registry: RegistryChecks,
+    lookups: Arc<Flights<(Repository, ResolveTarget, Asker), LookupAnswer>>,
+    /// Copies of another seed's records. They cause no request to the registry, which would cause the next copy.
+    copies: Arc<Flights<(Repository, ResolveTarget), LookupAnswer>>,
+    starting_until: Instant,
+}
+
+/// The program that a look-up is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Asker {
+    /// A client of this node, or the node itself: the repository's owners are asked first.
+    Client,
+    /// A client that has sent `GET`, which the registry may answer differently from `HEAD`.
+    ClientWithGet,
+    /// A client whose own request decides if anonymous clients are refused. So an owner's refusal needs no check.
+    ClientWithOwnRequest,
+    /// Another node, which takes this one for an owner.
+    Peer,
+}
+
+impl Resolver {
+    /// A resolver over the store's records.
+    pub fn new(
+        store: &ContentStore,
+        upstreams: &Upstreams,
+        swarm: &SwarmHandle,
+        peers: Peers,
+        shutdown: &ProcessShutdown,
+    ) -> Self {
+        let records = Records::new(store, upstreams, swarm);
+        let nodes = OtherNodes {
+            records,
+            swarm: swarm.clone(),
+            peers,
+            shutdown: shutdown.clone(),
+        };
+        Self {
+            registry: RegistryChecks::new(&nodes),
+            nodes: Arc::new(nodes),
+            lookups: Arc::new(Flights::new(shutdown)),
+            copies: Arc::new(Flights::new(shutdown)),
+            starting_until: Instant::now() + STARTUP_GRACE,
+        }
+    }
+
+    /// Resolves `target` in `repository`. The answer includes where it came from.
+    pub async fn look_up(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        let records = &self.nodes.records;
+        if let Some(found) = records
+            .held(repository, target, StalenessLimit::Fresh)
+            .await
+        {
+            return LookupAnswer::Found(found);
+        }
+        let answer = self.join(repository, target, asker).await;
+        // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this client has sent.
+        if let LookupAnswer::Found(found) = &answer
+            && asker == Asker::ClientWithGet
+            && digest_of(target).is_none()
+            && !found.stale
+            && records
+                .confirmed_for(repository, &found.digest)
+                .await
+                .is_none()
+            && let LookupAnswer::Refused(refusal) = self
+                .join(repository, &target.by_digest(found.digest), asker)
+                .await
+            && refusal.kind != RefusalKind::NotFound
+        {
+            return LookupAnswer::Refused(refusal);
+        }
+        answer
+    }
+
+    /// Like [`Resolver::look_up`], but no record counts as fresh.
+    pub async fn look_up_now(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
+        let is_seed = self.nodes.swarm.me().role == Role::Seed;
+        self.search(repository, target, asker, !is_seed).await
+    }
+
+    /// Like [`Resolver::look_up_now`], but without the owners.
+    pub async fn look_up_alone(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        self.search(repository, target, asker, false).await
+    }
+
+    /// The last known answer, from this node or another, for a caller whose own request has failed.
+    pub async fn last_known(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<PublicContent> {
+        let nodes = &self.nodes;
+        let last_known = || {
+            nodes
+                .last_known(repository, target, FailureCause::Unreachable)
+                .boxed()
+        };
+        let known = last_known().await;
+        // No look-up has asked the seeds, which may decline a registry that no setting names.
+        if known.is_none()
+            && nodes.has_seeds(repository)
+            && !nodes.records.upstreams.is_named(&repository.registry)
+        {
+            nodes.ask_seeds(repository, target).boxed().await;
+            if nodes.swarm.seeds_decline(repository) {
+                return last_known().await;
+            }
+        }
+        known
+    }
+
+    /// Whether this node's records say that `target` was public, however long ago.
+    pub fn has_record(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        self.nodes.records.has_record(repository, target)
+    }
+
+    /// Whether anonymous clients were given any content of the repository, and have not been refused it since.
+    pub fn is_public(&self, repository: &Repository) -> bool {
+        self.nodes.records.store.public_since(repository).is_some()
+    }
+
+    /// Whether `target` is a tag that `tag_ttl` lets this node answer alone.
+    pub async fn is_cached_tag(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        let records = &self.nodes.records;
+        digest_of(target).is_none()
+            && records.fresh_for_ms(repository) > 0
+            && records
+                .held(repository, target, StalenessLimit::Fresh)
+                .await
+                .is_some()
+    }
+
+    /// Whether the registry or a public manifest has ever placed the digest in the repository.
+    pub fn is_linked(&self, repository: &Repository, digest: &Digest) -> bool {
+        self.nodes.records.store.link(repository, digest).is_some()
+    }
+
+    /// Asks upstream now. A refusal is recorded, so the next look-up sees it.
+    pub async fn check(&self, repository: &Repository, target: &ResolveTarget) -> LookupAnswer {
+        self.registry
+            .ask((repository.clone(), target.clone(), CheckMethod::Head))
+            .await
+    }
+
+    /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
+    /// differing record is just marked stale. A seed, or a node that knows one, then looks the tag up in the background.
+    pub fn expect_tag(&self, repository: &Repository, tag: &Tag, digest: &Digest) {
+        let records = &self.nodes.records;
+        let latest = now_ms().saturating_sub(records.fresh_for_ms(repository));
+        records.age_tag(repository, tag, digest, latest);
+        // A look-up of a fresh record would only answer later callers with it, also after the next report.
+        let record = records.store.tag(repository, tag);
+        let is_fresh = record.is_some_and(|record| record.checked_ms > latest);
+        if self.nodes.has_seeds(repository) && !is_fresh {
+            let key = (
+                repository.clone(),
+                ResolveTarget::Manifest(Reference::Tag(tag.clone())),
+                Asker::Client,
+            );
+            drop(self.lookups.join(
+                key.clone(),
+                Instant::now(),
+                NODE_PACING,
+                self.clone().run(key),
+            ));
+        }
+    }
+
+    /// Answers another node, as the repository's owner or only from this node's records.
+    pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
+        let (repository, target) = (&request.repository, &request.target);
+        let answer = match request.mode {
+            ResolveMode::Owner => {
+                let answer = timeout(
+                    timeouts::OWNER_DEADLINE,
+                    self.join(repository, target, Asker::Peer),
+                )
+                .await;
+                answer.unwrap_or_else(|_| FailureCause::Pending.into())
+            }
+            ResolveMode::Held => {
+                self.held_only(repository, target, StalenessLimit::Stretched)
+                    .await
+            }
+            ResolveMode::Removed => {
+                self.held_only(repository, target, StalenessLimit::Removed)
+                    .await
+            }
+            ResolveMode::Learn => {
+                let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
+                let (repository, target) = key.clone();
+                let copy = async move { nodes.copy_from_seed(&repository, &target).await };
+                drop(self.copies.join(key, Instant::now(), UPSTREAM_PACING, copy));
+                FailureCause::Pending.into()
+            }
+            ResolveMode::Recheck => {
+                drop(
+                    timeout(
+                        timeouts::OWNER_DEADLINE,
+                        self.search(repository, target, Asker::Client, true),
+                    )
+                    .await,
+                );
+                FailureCause::Pending.into()
+            }
+        };
+        let mut reply = answer.into();
+        if let ResolveReply::Unavailable { withdrawal, .. } = &mut reply {
+            *withdrawal = self.nodes.records.withdrawal(repository, target);
+        }
+        reply
+    }
+
+    /// Upstream has refused a manifest to an anonymous client, in a request that began at `since`. Withdraws it, unless
+    /// upstream has sent it since. A look-up cannot find that out while a rate limit stops `GET` and not `HEAD`.
+    pub async fn withdraw_unless_sent(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        since: Instant,
+    ) {
+        let ResolveTarget::Manifest(Reference::Digest(digest)) = target else {
+            return;
+        };
+        let records = &self.nodes.records;
+        let age = records.confirmed_for(repository, digest).await;
+        if age.is_none_or(|age| age > since.elapsed())
+            && records.withdraw(repository, target, now_ms()).await
+        {
+            self.nodes.have_owners_recheck(repository, target).await;
+        }
+    }
+
+    /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
+    pub fn withdrawn_at(
+        &self,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+    ) -> Option<u64> {
+        self.nodes.records.withdrawn_at(repository, target)
+    }
+
+    pub fn upstreams(&self) -> &Upstreams {
+        &self.nodes.records.upstreams
+    }
+
+    async fn held_only(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+    ) -> LookupAnswer {
+        let held = self.nodes.records.held(repository, target, limit).await;
+        held.map_or_else(
+            || LookupAnswer::Unavailable(FailureCause::Other.with_detail("nothing is held here")),
+            LookupAnswer::Found,
+        )
+    }
+
+    /// A look-up that concurrent callers share.
+    async fn join(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        let may_be_old =
+            digest_of(target).is_some() || self.nodes.records.fresh_for_ms(repository) > 0;
+        let key = (repository.clone(), target.clone(), asker);
+        let run = || {
+            self.clone()
+                .run((repository.clone(), target.clone(), asker))
+        };
+        coalescing::join(
+            &self.lookups,
+            (key, Instant::now()),
+            (NODE_PACING, may_be_old),
+            run,
+        )
+        .await
+    }
+
+    async fn run(
+        self,
+        (repository, target, asker): (Repository, ResolveTarget, Asker),
+    ) -> LookupAnswer {
+        // Another look-up may just have ended.
+        match self
+            .nodes
+            .records
+            .held(&repository, &target, StalenessLimit::Fresh)
+            .await
+        {
+            Some(found) => LookupAnswer::Found(found),
+            // Two nodes that each take the other for the owner would loop.
+            None => Box::pin(self.search(&repository, &target, asker, asker != Asker::Peer)).await,
+        }
+    }
+}
+
+/// The earliest time, in Unix milliseconds, at which `repository` must have been public for its content to be served in an
+/// outage.
+pub fn public_horizon_ms(upstreams: &Upstreams, repository: &Repository) -> u64 {
+    let upstream = upstreams.get(&repository.registry);
+    let stale_for = upstream.map_or(MAX_STALE_AGE, |upstream| public_stale_for(&upstream));
+    now_ms().saturating_sub(freshness::millis(stale_for))
+}

@@ -1,0 +1,231 @@
+//! One look-up: the owners come first, then the registry, then the last known answer.
+//!
+//! A node that can reach the registry gets its answer, whatever the owners do: an owner may have no route to the registry, or be
+//! treated differently by it. So this node checks an owner's bad news, and overtakes an owner that takes long if the registry is
+//! quick for this node.
+//!
+//! The last known answer is used only after a request for this very name has failed or is overdue, here or at an owner.
+
+use std::time::Duration;
+
+use darner_mirror_swarm::ClusterWait;
+use darner_mirror_upstream::Watched;
+use darner_proto::id::Host;
+use darner_proto::peer::{FailureCause, LookupFailure};
+use darner_proto::timeouts;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::Asker;
+use super::registry::CheckMethod;
+use crate::names::{LookupAnswer, PublicContent, RefusalKind};
+
+/// Where a look-up gets answers.
+pub(super) trait LookupSources: Sync {
+    /// `None` if the owner gives no usable answer.
+    fn ask_owner(&self, owner: &Host) -> impl Future<Output = Option<LookupAnswer>> + Send;
+    /// Whether the registry gives a verdict on a `HEAD`, which it does not count as a pull.
+    fn probe(&self) -> impl Future<Output = Result<(), FailureCause>> + Send;
+    fn check(&self, method: CheckMethod) -> impl Future<Output = LookupAnswer> + Send;
+    /// From this node or another, after the registry has failed with `cause`.
+    fn last_known(&self, cause: FailureCause)
+    -> impl Future<Output = Option<PublicContent>> + Send;
+    /// The last version of content that the registry has removed, if it is to be served.
+    fn removed(&self) -> impl Future<Output = Option<PublicContent>> + Send;
+    fn record_owners(&self, have_failed: bool);
+}
+
+pub(super) struct Lookup<S> {
+    pub(super) sources: S,
+    pub(super) asker: Asker,
+    pub(super) is_tag: bool,
+    /// Whether a client has sent `GET` for a manifest. A refused `HEAD` then decides nothing.
+    pub(super) reads_manifest: bool,
+    pub(super) owners: Vec<Host>,
+    /// How long the owners have before the registry is probed.
+    pub(super) head_start: Duration,
+    /// Until then a node that has just started may not have found the other nodes.
+    pub(super) starting_until: Instant,
+}
+
+impl<S: LookupSources> Lookup<S> {
+    pub(super) async fn run(&self) -> LookupAnswer {
+        let answer = self.current_answer().await;
+        let is_missing = matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::NotFound);
+        if is_missing
+            && self.asker != Asker::Peer
+            && let Some(last) = self.sources.removed().await
+        {
+            return LookupAnswer::Removed(last);
+        }
+        answer
+    }
+
+    async fn current_answer(&self) -> LookupAnswer {
+        // Mirrors may have no route to the registry, so the check of an owner's bad news ends then.
+        let checked_by = Instant::now() + timeouts::OWNER_DEADLINE;
+        let owner_waits = Notify::new();
+        let of_owner = tokio::select! {
+            biased;
+            answer = self.ask_owners(&owner_waits) => answer,
+            Some(answer) = self.overtake(&owner_waits) => return self.confirm_refusal(answer).await,
+        };
+        let answer = match of_owner {
+            None => self.ask_registry(None, None).await,
+            Some(LookupAnswer::Found(found)) if self.is_tag && found.stale => {
+                self.ask_registry(Some(checked_by), Some(found)).await
+            }
+            Some(LookupAnswer::Unavailable(_)) if self.is_tag => {
+                self.ask_registry(Some(checked_by), None).await
+            }
+            Some(LookupAnswer::Unavailable(failure)) => match self.stale(None, failure.cause).await
+            {
+                Some(held) => held,
+                None => self.ask_registry(None, None).await,
+            },
+            // For a repository that is not public, each client's own request follows anyway.
+            Some(LookupAnswer::Refused(refusal))
+                if refusal.kind != RefusalKind::Repository
+                    && self.asker != Asker::ClientWithOwnRequest =>
+            {
+                let until = checked_by.min(Instant::now() + timeouts::OWNER_LOOKUP);
+                let checked = timeout_at(until, self.check_refusal()).await;
+                return checked
+                    .ok()
+                    .flatten()
+                    .unwrap_or(LookupAnswer::Refused(refusal));
+            }
+            Some(answer) => {
+                self.sources.record_owners(false);
+                return answer;
+            }
+        };
+        self.confirm_refusal(answer).await
+    }
+
+    /// The answer of the first owner that has one. The others would have the same.
+    async fn ask_owners(&self, owner_waits: &Notify) -> Option<LookupAnswer> {
+        for owner in &self.owners {
+            while let Some(answer) = self.sources.ask_owner(owner).await {
+                match answer {
+                    // The same owner goes on asking for all nodes.
+                    LookupAnswer::Unavailable(failure)
+                        if failure.cause == FailureCause::Pending =>
+                    {
+                        owner_waits.notify_one()
+                    }
+                    answer => return Some(answer),
+                }
+            }
+        }
+        None
+    }
+
+    /// An answer without the owners, if they take long. A probe comes first, so that a registry that is slow for all nodes
+    /// sends its manifest once.
+    async fn overtake(&self, owner_waits: &Notify) -> Option<LookupAnswer> {
+        sleep(self.head_start).await;
+        let sent_at = Instant::now();
+        let cause = match Watched::new(self.sources.probe()).in_time().await {
+            Some(Ok(())) => {
+                // An owner that is as fast as this node has its `HEAD` answered by now, and its `GET` after as long again.
+                sleep(sent_at.elapsed()).await;
+                match Watched::new(self.sources.check(CheckMethod::Head))
+                    .finish()
+                    .await
+                {
+                    LookupAnswer::Unavailable(failure) => failure.cause,
+                    answer => {
+                        if ClusterWait::is_costly(self.head_start) {
+                            self.sources.record_owners(true);
+                        }
+                        return Some(answer);
+                    }
+                }
+            }
+            Some(Err(cause)) => cause,
+            None => FailureCause::TimedOut,
+        };
+        owner_waits.notified().await;
+        self.stale(None, cause).await
+    }
+
+    /// The registry's answer. If it fails, is overdue or has not come `until` then, an owner's or the last known one.
+    async fn ask_registry(
+        &self,
+        until: Option<Instant>,
+        of_owner: Option<PublicContent>,
+    ) -> LookupAnswer {
+        let mut check = Watched::new(self.sources.check(CheckMethod::Head));
+        let in_time = match until {
+            Some(until) => timeout_at(until, check.in_time()).await.ok().flatten(),
+            None => check.in_time().await,
+        };
+        let answer = match in_time {
+            Some(answer) => answer,
+            None => tokio::select! {
+                biased;
+                answer = check.finish() => answer,
+                Some(held) = self.stale(of_owner.clone(), FailureCause::TimedOut) => held,
+            },
+        };
+        let LookupAnswer::Unavailable(LookupFailure { cause, .. }) = answer else {
+            return answer;
+        };
+        // The registry may be up, so an old answer would mislead the other node.
+        if cause == FailureCause::NotContacted && self.asker == Asker::Peer {
+            return answer;
+        }
+        let is_starting = Instant::now() < self.starting_until;
+        let mut held = self.stale(of_owner, cause).await;
+        if held.is_none() && is_starting {
+            sleep_until(self.starting_until).await;
+            held = self.stale(None, cause).await;
+        }
+        held.unwrap_or(answer)
+    }
+
+    async fn stale(
+        &self,
+        of_owner: Option<PublicContent>,
+        cause: FailureCause,
+    ) -> Option<LookupAnswer> {
+        let found = match of_owner {
+            Some(found) => found,
+            // The request has not left this node's queue.
+            None if self.is_tag && cause == FailureCause::Pending => return None,
+            None => self.sources.last_known(cause).await?,
+        };
+        // The registry has not confirmed the tag for this look-up, even if `tag_ttl` has not run out.
+        let stale = found.stale || self.is_tag;
+        Some(LookupAnswer::Found(PublicContent {
+            stale,
+            outage: stale.then_some(cause),
+            ..found
+        }))
+    }
+
+    /// Repeats a refused `HEAD` as the `GET` that the client has sent. After a refusal no older answer is served.
+    async fn confirm_refusal(&self, answer: LookupAnswer) -> LookupAnswer {
+        match &answer {
+            LookupAnswer::Refused(refusal) if self.reads_manifest && refusal.response.is_some() => {
+                self.check_refusal().await.unwrap_or(answer)
+            }
+            _ => answer,
+        }
+    }
+
+    /// `None` if the registry gives no verdict.
+    async fn check_refusal(&self) -> Option<LookupAnswer> {
+        let method = if self.reads_manifest {
+            CheckMethod::Get
+        } else {
+            CheckMethod::Head
+        };
+        let answer = Watched::new(self.sources.check(method)).finish().await;
+        Some(answer).filter(|answer| !matches!(answer, LookupAnswer::Unavailable(_)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

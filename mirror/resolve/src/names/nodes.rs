@@ -1,0 +1,540 @@
+//! Asks other nodes about a repository, and records their answers.
+//!
+//! A mirror's answer about a tag counts only while upstream is unreachable and no seed has a part in the registry. It
+//! is never fresh, so the client gets it with a `Warning` header. A seed that learns a tag has the next seed in the
+//! repository's order learn it too. So with seeds, a tag is served in an outage as this node or one of those two knew
+//! it.
+//!
+//! Schedulers must learn neither names nor digests of private content. So the search for the last known answer sends
+//! them a hash of the repository's name, and the digest only if a node has seen that repository public.
+
+use std::time::Duration;
+
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_proto::digest::Digest;
+use darner_proto::id::{Host, Role, repository_key};
+use darner_proto::name::{Reference, Repository};
+use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::timeouts;
+use darner_service::clock::now_ms;
+use darner_service::shutdown::ProcessShutdown;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use super::answer::{LookupAnswer, PublicContent, RefusalKind, accept, digest_of};
+use super::records::{Records, StalenessLimit};
+use super::{freshness, owners};
+use crate::names::is_down;
+use crate::served_from::ServedFrom;
+
+/// Clones share the state.
+#[derive(Debug, Clone)]
+pub(super) struct OtherNodes {
+    pub(super) records: Records,
+
+    pub(super) swarm: SwarmHandle,
+    pub(super) peers: Peers,
+    pub(super) shutdown: ProcessShutdown,
+}
+
+impl OtherNodes {
+    /// The nodes that this one trusts to ask upstream about `target`, in order.
+    pub(super) fn owners(&self, repository: &Repository, target: &ResolveTarget) -> Vec<Host> {
+        let candidates = if self.swarm.seeds_have_just_declined(repository) {
+            self.swarm.owners_for(repository)
+        } else {
+            self.swarm.owners()
+        };
+        let trusted = owners::trusted(target, candidates);
+        owners::owners(repository, &trusted, &self.swarm.me().id)
+    }
+
+    /// The answer of an owner. When it is slow, all owners are pinged, so that two silent ones cost one wait.
+    pub(super) async fn ask_owner(
+        &self,
+        owner: &Host,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<LookupAnswer> {
+        let request = self.request(repository, target, ResolveMode::Owner);
+        let ping_owners = async {
+            let owners = self.owners(repository, target);
+            join_all(
+                owners
+                    .iter()
+                    .map(|owner| self.peers.reachability().until_silent(owner)),
+            )
+            .await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            answer = self.ask_node(owner, &request, timeouts::OWNER_ANSWER) => answer,
+            never = ping_owners => never,
+        }
+    }
+
+    /// Has the other owners look `target` up again, because upstream has withdrawn it or cannot be reached.
+    pub(super) async fn have_owners_recheck(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) {
+        let swarm = &self.swarm;
+        let request = self.request(repository, target, ResolveMode::Recheck);
+        if swarm.me().role != Role::Seed {
+            let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
+            let asked = owners
+                .iter()
+                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD));
+            join_all(asked).await;
+        } else if let Some(seed) = owners::next_seed(repository, &swarm.owners(), &swarm.me().id) {
+            // That seed may ask this one, and would wait for the look-up that is still running here.
+            let nodes = self.clone();
+            self.shutdown.spawn(async move {
+                nodes
+                    .exchange(&seed, &request, timeouts::OWNER_ANSWER)
+                    .await;
+            });
+        }
+    }
+
+    /// The last known answer, from this node or another.
+    pub(super) async fn last_known(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        cause: FailureCause,
+    ) -> Option<PublicContent> {
+        if !self.has_seeds(repository) {
+            // The owners may not have been asked, and one may know that the target is withdrawn.
+            let swarm = &self.swarm;
+            let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
+            let request = self.request(repository, target, ResolveMode::Held);
+            join_all(
+                owners
+                    .iter()
+                    .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD)),
+            )
+            .await;
+        }
+        match self
+            .records
+            .held(repository, target, StalenessLimit::Stretched)
+            .await
+        {
+            Some(found) => Some(found),
+            None => {
+                let trusts_mirrors = self.is_left_to_mirrors(repository, target, cause).await;
+                self.ask_holders(
+                    repository,
+                    target,
+                    StalenessLimit::Stretched,
+                    trusts_mirrors,
+                )
+                .await
+            }
+        }
+    }
+
+    /// The last known answer for content that upstream has removed; `None` without `keep_removed`.
+    pub(super) async fn removed(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<PublicContent> {
+        let upstream = self.records.upstream(repository)?;
+        if upstream.keep_removed().is_zero() {
+            return None;
+        }
+        let held = self
+            .records
+            .held(repository, target, StalenessLimit::Removed)
+            .await;
+        if held.is_some() && digest_of(target).is_some() {
+            return held;
+        }
+        // A tag may have moved since this node heard of it.
+        let from_holders = self
+            .ask_holders(repository, target, StalenessLimit::Removed, false)
+            .await;
+        held.into_iter()
+            .chain(from_holders)
+            .min_by_key(|found| found.age_ms)
+    }
+
+    /// Fetches a manifest from the mirror that owns the repository. `None` if the owners are seeds, which read upstream
+    /// themselves.
+    pub(super) async fn manifest_from_mirror(
+        &self,
+        repository: &Repository,
+        digest: &Digest,
+    ) -> Option<PublicContent> {
+        let swarm = &self.swarm;
+        let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
+        let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
+        let target = ResolveTarget::Manifest(Reference::Digest(*digest));
+        let request = self.request(repository, &target, ResolveMode::Owner);
+        match self
+            .ask_node(&mirror, &request, timeouts::PEER_MANIFEST)
+            .await
+        {
+            Some(LookupAnswer::Found(found)) => Some(found),
+            _ => None,
+        }
+    }
+
+    /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
+    pub(super) fn replicate_to_next_seed(&self, repository: &Repository, target: &ResolveTarget) {
+        let swarm = &self.swarm;
+        if swarm.me().role != Role::Seed {
+            return;
+        }
+        let Some(seed) = owners::next_seed(repository, &swarm.owners(), &swarm.me().id) else {
+            return;
+        };
+        let (nodes, request) = (
+            self.clone(),
+            self.request(repository, target, ResolveMode::Learn),
+        );
+        self.shutdown.spawn(async move {
+            nodes.ask_node(&seed, &request, timeouts::HELD_RECORD).await;
+        });
+    }
+
+    /// Copies the record of the seed that has asked this one to learn a tag.
+    pub(super) async fn copy_from_seed(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> LookupAnswer {
+        let swarm = &self.swarm;
+        let seed = owners::next_seed(repository, &swarm.owners(), &swarm.me().id);
+        let copy = self.newest(
+            seed.as_slice(),
+            repository,
+            target,
+            StalenessLimit::Stretched,
+        );
+        copy.await
+            .map_or(FailureCause::Other.into(), LookupAnswer::Found)
+    }
+
+    /// Sends a request to another node, and records the withdrawal that the node reports. `None` if
+    /// the node fails, or declines the registry.
+    pub(super) async fn exchange(
+        &self,
+        host: &Host,
+        request: &ResolveRequest,
+        time_limit: Duration,
+    ) -> Option<ResolveReply> {
+        let ResolveRequest {
+            repository, target, ..
+        } = request;
+        let reply = match timeout(time_limit, self.peers.resolve(host, request)).await {
+            Ok(Ok(reply)) => self.records.keep_stated(reply),
+            Ok(Err(error)) => {
+                tracing::debug!(host = %host.id, source = %repository, %error, "a look-up at another node failed");
+                return None;
+            }
+            Err(_) => {
+                tracing::debug!(host = %host.id, source = %repository, "a node does not answer in time");
+                return None;
+            }
+        };
+        if request.mode == ResolveMode::Owner {
+            let has_declined = matches!(&reply, ResolveReply::Unavailable { failure, .. } if failure.cause == FailureCause::NotContacted);
+            self.swarm
+                .owner_replied(host, &repository.registry, has_declined);
+            if has_declined {
+                return None;
+            }
+        }
+        if let ResolveReply::Unavailable { withdrawal, .. } = &reply {
+            let is_seed = host.role == Role::Seed;
+            if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds(repository))
+            {
+                self.records
+                    .record_withdrawal(repository, target, withdrawal)
+                    .await;
+            }
+        }
+        Some(reply)
+    }
+
+    /// Asks another node and records its answer. `None` if no usable answer arrives in time.
+    pub(super) async fn ask_node(
+        &self,
+        host: &Host,
+        request: &ResolveRequest,
+        time_limit: Duration,
+    ) -> Option<LookupAnswer> {
+        let ResolveRequest {
+            repository, target, ..
+        } = request;
+        let requested_ms = now_ms();
+        let reply = self.exchange(host, request, time_limit).await?;
+        let is_too_old = self.is_cached_too_long(request, &reply, requested_ms);
+        let Some(mut answer) = accept(reply, target, host) else {
+            tracing::warn!(host = %host.id, source = %repository, "a node's answer does not match the request");
+            return None;
+        };
+        match &mut answer {
+            LookupAnswer::Found(found) if self.is_outdated(request, found, requested_ms) => {
+                return None;
+            }
+            LookupAnswer::Found(found) => {
+                let is_tag = digest_of(target).is_none();
+                let was_held = is_tag && self.records.holds_manifest(&found.digest);
+                self.record_answer(request, found, requested_ms).await;
+                // The check of a tag is no cache miss.
+                if was_held {
+                    found.from = ServedFrom::Store;
+                }
+            }
+            // A mirror's refusal cannot be verified, so upstream is asked.
+            LookupAnswer::Refused(_) if host.role != Role::Seed => return None,
+            LookupAnswer::Refused(refusal) => {
+                // The seed may not know that the repository was public, so this node checks for an outage itself.
+                if refusal.kind != RefusalKind::NotFound
+                    && self.records.refuses_all(repository).await
+                {
+                    return Some(FailureCause::RefusesAll.into());
+                }
+                self.records
+                    .record_refusal(repository, target, refusal.kind, requested_ms)
+                    .await;
+            }
+            LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => {}
+        }
+        (!is_too_old).then_some(answer)
+    }
+
+    /// Whether a seed of an earlier version has answered from its cache, with a tag that is older than this node's `tag_ttl`
+    /// allows. This node then asks upstream itself, and keeps the answer for an outage.
+    fn is_cached_too_long(
+        &self,
+        request: &ResolveRequest,
+        reply: &ResolveReply,
+        requested_ms: u64,
+    ) -> bool {
+        let ResolveReply::Found(found) = reply else {
+            return false;
+        };
+        let age_at_request = found
+            .age_ms
+            .saturating_sub(now_ms().saturating_sub(requested_ms));
+        request.mode == ResolveMode::Owner
+            && digest_of(&request.target).is_none()
+            && !found.fresh_by_default
+            && !found.stale
+            && age_at_request > self.records.fresh_for_ms(&request.repository)
+    }
+
+    /// Whether another node's answer may be older than a withdrawal or a digest that this node knows of. A fresh answer of a seed
+    /// that asks upstream for the cluster never is.
+    fn is_outdated(
+        &self,
+        request: &ResolveRequest,
+        found: &PublicContent,
+        requested_ms: u64,
+    ) -> bool {
+        let ResolveRequest {
+            repository,
+            target,
+            mode,
+            ..
+        } = request;
+        if *mode == ResolveMode::Owner && found.from == ServedFrom::Seed && !found.stale {
+            return false;
+        }
+        let refused = self.records.store.withdrawn_at(repository, None);
+        // The age of an answer about a digest is that of the repository, which may have lost just this content.
+        let checked_ms = digest_of(target)
+            .is_none()
+            .then(|| requested_ms.saturating_sub(found.age_ms));
+        let known = match target {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => self.records.store.tag(repository, tag),
+            _ => None,
+        };
+        // Upstream has since named another digest, whose manifest this node lacks.
+        let is_overtaken = known.zip(checked_ms).is_some_and(|(known, checked_ms)| {
+            known.digest != found.digest
+                && !freshness::replaces(checked_ms, known.checked_ms, now_ms())
+        });
+        is_overtaken
+            || refused.is_some_and(|refused| public_since(*mode, found, requested_ms) <= refused)
+            || self
+                .records
+                .is_withdrawn(repository, target, &found.digest, checked_ms)
+    }
+
+    /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
+    async fn record_answer(
+        &self,
+        request: &ResolveRequest,
+        found: &PublicContent,
+        requested_ms: u64,
+    ) {
+        let records = &self.records;
+        let repository = &request.repository;
+        self.records
+            .reinstate(repository, &request.target, &found.digest, requested_ms);
+        self.records
+            .keep_public(repository, public_since(request.mode, found, requested_ms));
+        match &request.target {
+            ResolveTarget::Blob(digest) => records.keep_blob(repository, digest, found.size),
+            ResolveTarget::Manifest(reference) => {
+                records
+                    .keep_manifest(repository, &found.digest, &found.media_type, &found.content)
+                    .await;
+                let head_confirms = records
+                    .upstream(repository)
+                    .is_some_and(|upstream| upstream.is_same_for_all());
+                if request.mode == ResolveMode::Owner
+                    && !found.stale
+                    && (head_confirms || digest_of(&request.target).is_some())
+                {
+                    records
+                        .confirm(repository, found.digest, found.age_ms)
+                        .await;
+                }
+                if let Reference::Tag(tag) = reference {
+                    let mut checked = requested_ms.saturating_sub(found.age_ms);
+                    if found.from != ServedFrom::Seed {
+                        // Mirrors pass tags on to each other during an outage; such a tag must never be fresh.
+                        checked = checked.min(
+                            requested_ms.saturating_sub(self.records.fresh_for_ms(repository)),
+                        );
+                    }
+                    records.keep_tag(repository, tag, found.digest, checked);
+                }
+            }
+        }
+    }
+
+    /// Whether a seed has a part in the repository.
+    pub(super) fn has_seeds(&self, repository: &Repository) -> bool {
+        let swarm = &self.swarm;
+        let is_seed = |host: &Host| host.role == Role::Seed;
+        is_seed(swarm.me()) || swarm.owners_for(repository).iter().any(is_seed)
+    }
+
+    /// Whether a mirror's answer about a tag is used: the registry is down, and no seed has a part in it. Seeds may decline a
+    /// registry that no setting names, so they are asked whether they do now.
+    async fn is_left_to_mirrors(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        cause: FailureCause,
+    ) -> bool {
+        if digest_of(target).is_some() || !is_down(cause) {
+            return false;
+        }
+        if self.swarm.me().role != Role::Seed && self.swarm.seeds_decline(repository) {
+            self.ask_seeds(repository, target).await;
+        }
+        !self.has_seeds(repository)
+    }
+
+    /// The replies show whether the seeds decline the registry.
+    pub(super) async fn ask_seeds(&self, repository: &Repository, target: &ResolveTarget) {
+        let seeds = owners::owners(repository, &self.swarm.owners(), &self.swarm.me().id);
+        let request = self.request(repository, target, ResolveMode::Owner);
+        join_all(
+            seeds
+                .iter()
+                .map(|seed| self.exchange(seed, &request, timeouts::HELD_RECORD)),
+        )
+        .await;
+    }
+
+    /// Asks nodes that hold the repository's records or the content.
+    pub(super) async fn ask_holders(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+        trusts_mirrors: bool,
+    ) -> Option<PublicContent> {
+        let swarm = &self.swarm;
+        let mut of_records = swarm.find(&repository_key(repository)).await;
+        // No node has seen the repository public. It may be private, and then schedulers must not learn its digests.
+        if of_records.is_empty() {
+            return None;
+        }
+        let of_content = match digest_of(target) {
+            Some(digest) => swarm.find(digest).await,
+            None => Vec::new(),
+        };
+        if !trusts_mirrors {
+            of_records = owners::trusted(target, of_records);
+        }
+        let holders = owners::holders(of_content, of_records, &swarm.me().id);
+        self.newest(&holders, repository, target, limit).await
+    }
+
+    /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
+    pub(super) async fn newest(
+        &self,
+        holders: &[Host],
+        repository: &Repository,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+    ) -> Option<PublicContent> {
+        let mode = match limit {
+            StalenessLimit::Removed => ResolveMode::Removed,
+            StalenessLimit::Fresh | StalenessLimit::Stretched => ResolveMode::Held,
+        };
+        let request = self.request(repository, target, mode);
+        let mut requests: FuturesUnordered<_> = holders
+            .iter()
+            .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD))
+            .collect();
+        let mut newest: Option<PublicContent> = None;
+        while let Some(answer) = requests.next().await {
+            let Some(LookupAnswer::Found(found)) = answer else {
+                continue;
+            };
+            if digest_of(target).is_some() {
+                return Some(found);
+            }
+            if newest
+                .as_ref()
+                .is_none_or(|known| found.age_ms < known.age_ms)
+            {
+                newest = Some(found);
+            }
+        }
+        newest
+    }
+
+    pub(super) fn request(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        mode: ResolveMode,
+    ) -> ResolveRequest {
+        ResolveRequest {
+            repository: repository.clone(),
+            target: target.clone(),
+            mode,
+            backoff: Duration::ZERO,
+        }
+    }
+}
+
+/// When upstream last confirmed that the repository of another node's answer is public.
+fn public_since(mode: ResolveMode, found: &PublicContent, requested_ms: u64) -> u64 {
+    match mode {
+        // The verdict may be past the usual limits, but it is no older than the answer itself.
+        ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
+        // With a long `tag_stale`, it may be older than `public_ms` can tell.
+        _ if found.stale && found.public_ms == 0 => {
+            let oldest = freshness::public_since(requested_ms, 0, true);
+            oldest.min(requested_ms.saturating_sub(found.age_ms))
+        }
+        _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
+    }
+}

@@ -1,0 +1,352 @@
+//! Reports to the manager which images this node holds, and which of their blobs, by scanning the stores' records after
+//! each change. [`darner_service::directory::holdings`] decides what to send and when.
+
+mod disk;
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
+use darner_mirror_content::own_thread::on_own_thread;
+use darner_mirror_imports::{KnownImports, as_records};
+use darner_mirror_records::PullRecorder;
+use darner_mirror_resolve::names::MAX_MANIFEST;
+use darner_mirror_store::{ContentStore, RepositoryRecords, StoreSubscription};
+use darner_mirror_upstream::referrers_subject;
+use darner_proto::digest::Digest;
+use darner_proto::holdings::{
+    HeldBlobMask, HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES,
+    MAX_NAMES, MAX_TAGS, TagName,
+};
+use darner_proto::imports::ImportList;
+use darner_proto::oci::Platform;
+use darner_proto::pulls::DiskUsage;
+use darner_service::directory::Directory;
+use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
+use darner_service::directory::pulls::ReportedPulls;
+use darner_service::shutdown::ProcessShutdown;
+use parking_lot::Mutex;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+/// Debounces changes, so that a pull causes only a few scans.
+const DEBOUNCE: Duration = Duration::from_secs(1);
+/// The periodic scan finds changes that store nothing, such as a moved tag.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The least time between two reports of what fills the disk.
+const DISK_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct HeldImagesReporter {
+    scanner: StoreScanner,
+    holdings: ReportedHoldings,
+    pulls: ReportedPulls,
+}
+
+/// Lists what the public and the private store hold. Its calls block.
+#[derive(Debug, Clone)]
+pub(crate) struct StoreScanner {
+    stores: (ContentStore, Option<ContentStore>),
+    imports: KnownImports,
+    known: Arc<Mutex<ParsedManifests>>,
+    pulls: PullRecorder,
+}
+
+/// Parsed manifests by digest; they never change.
+type ParsedManifests = HashMap<Digest, HeldManifest>;
+
+impl StoreScanner {
+    pub(crate) fn new(
+        public: &ContentStore,
+        private: Option<&ContentStore>,
+        imports: &KnownImports,
+        pulls: &PullRecorder,
+    ) -> Self {
+        Self {
+            stores: (public.clone(), private.cloned()),
+            imports: imports.clone(),
+            known: Arc::default(),
+            pulls: pulls.clone(),
+        }
+    }
+
+    pub(crate) fn images(&self) -> HoldingsSnapshot {
+        scan_stores(
+            &self.stores,
+            self.imports.lists().confirmed(),
+            &mut self.known.lock(),
+        )
+    }
+
+    pub(crate) fn disk(&self, images: &HoldingsSnapshot) -> DiskUsage {
+        let (public, private) = &self.stores;
+        let mut blobs = disk::BlobsOnDisk::new();
+        for (store, is_private) in [(Some(public), false), (private.as_ref(), true)] {
+            let held = store.into_iter().flat_map(ContentStore::blobs_on_disk);
+            blobs.extend(held.map(|(digest, blob)| ((digest, is_private), blob)));
+        }
+        disk::usage(&blobs, images, &self.pulls.file_names())
+    }
+}
+
+impl HeldImagesReporter {
+    pub(crate) fn new(scanner: StoreScanner, directory: &Directory) -> Self {
+        Self {
+            scanner,
+            holdings: directory.holdings().clone(),
+            pulls: directory.pulls().clone(),
+        }
+    }
+
+    pub(crate) fn holdings(&self) -> ReportedHoldings {
+        self.holdings.clone()
+    }
+
+    /// Scans whenever a store has changed, until the process drains.
+    pub(crate) async fn report_changes(self, shutdown: ProcessShutdown) {
+        let mut public = self.scanner.stores.0.events();
+        let mut private = self.scanner.stores.1.as_ref().map(ContentStore::events);
+        let mut imports = self.scanner.imports.watch();
+        let mut scan_timer = interval(SCAN_INTERVAL);
+        scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut disk_due_at = Instant::now();
+        let mut debounce = DEBOUNCE;
+        loop {
+            tokio::select! {
+                _ = scan_timer.tick() => {}
+                () = changed(&mut public) => {}
+                Ok(()) = imports.changed() => {}
+                () = async { match &mut private {
+                    Some(private) => changed(private).await,
+                    None => std::future::pending().await,
+                } } => {}
+                () = shutdown.draining() => return,
+            }
+            tokio::select! {
+                () = tokio::time::sleep(debounce) => {}
+                () = shutdown.draining() => return,
+            }
+            public.skip_pending();
+            if let Some(private) = &mut private {
+                private.skip_pending();
+            }
+            let (scanner, is_disk_due) = (self.scanner.clone(), Instant::now() >= disk_due_at);
+            let began = Instant::now();
+            let scanned = on_own_thread("store-scan", move || {
+                let images = scanner.images();
+                (is_disk_due.then(|| scanner.disk(&images)), images)
+            });
+            let Some((disk, snapshot)) = scanned.await else {
+                continue;
+            };
+            // Scans take a fifth of the time at most, however many images a node holds.
+            debounce = (began.elapsed() * 4).clamp(DEBOUNCE, SCAN_INTERVAL);
+            match disk {
+                Some(disk) => {
+                    self.pulls.set_disk(disk);
+                    disk_due_at = Instant::now() + DISK_INTERVAL;
+                }
+                None => scan_timer.reset_at(disk_due_at),
+            }
+            self.holdings.hold(snapshot);
+        }
+    }
+}
+
+/// Waits until content is added or removed.
+async fn changed(events: &mut StoreSubscription) {
+    if let Err(RecvError::Closed) = events.recv().await {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Lists the held images. `known` caches parsed manifests between scans.
+fn scan_stores(
+    (store, private): &(ContentStore, Option<ContentStore>),
+    imports: &ImportList,
+    known: &mut ParsedManifests,
+) -> HoldingsSnapshot {
+    let mut scan = HeldImagesScan {
+        public: store.clone(),
+        before: std::mem::take(known),
+        known: ParsedManifests::new(),
+        snapshot: HoldingsSnapshot::default(),
+    };
+    for repository in store.repositories() {
+        scan.add(store, &repository, !repository.public);
+    }
+    if let Some(store) = private {
+        for repository in store.repositories() {
+            scan.add(store, &repository, true);
+        }
+    }
+    for repository in as_records(imports) {
+        scan.add(store, &repository, false);
+    }
+    *known = scan.known;
+    scan.snapshot
+}
+
+struct HeldImagesScan {
+    /// Its blobs serve private images too.
+    public: ContentStore,
+    before: ParsedManifests,
+    known: ParsedManifests,
+    snapshot: HoldingsSnapshot,
+}
+
+impl HeldImagesScan {
+    fn add(&mut self, store: &ContentStore, repository: &RepositoryRecords, private: bool) {
+        let mut platforms: HashMap<Digest, Platform> = HashMap::new();
+        // The indexes that list each manifest: their tags name it too.
+        let mut listed: BTreeMap<Digest, Vec<Digest>> = BTreeMap::new();
+        let mut images = Vec::new();
+        for digest in &repository.manifests {
+            match self.manifest(store, digest) {
+                Some(HeldManifest::Image(facts)) => images.push(facts),
+                Some(HeldManifest::Index(entries)) => {
+                    for (child, platform) in entries {
+                        listed.entry(child).or_default().push(*digest);
+                        platforms.extend(platform.map(|platform| (child, platform)));
+                    }
+                }
+                Some(HeldManifest::Other) | None => {}
+            }
+        }
+        for facts in images {
+            let name = name(
+                repository,
+                &facts.digest,
+                &parent_indexes(&facts.digest, &listed),
+            );
+            let platform = platforms.get(&facts.digest);
+            let facts = self.with_platform(store, facts, platform);
+            if facts.platform == ATTESTATION_PLATFORM {
+                continue;
+            }
+            let digest = facts.digest;
+            self.image(store, ImageKey { digest, private }, name, facts);
+        }
+    }
+
+    fn manifest(&mut self, store: &ContentStore, digest: &Digest) -> Option<HeldManifest> {
+        if let Some(known) = self.known.get(digest) {
+            store.size_of(digest)?;
+            return Some(known.clone());
+        }
+        let read = || {
+            Some(HeldManifest::read(
+                digest,
+                &store.peek(digest, MAX_MANIFEST)?,
+            ))
+        };
+        let manifest = match self.before.remove(digest) {
+            Some(known) => store.size_of(digest).map(|_| known),
+            None => read(),
+        };
+        let manifest = manifest?;
+        self.known.insert(*digest, manifest.clone());
+        Some(manifest)
+    }
+
+    /// Takes the platform from an index, or else from the image's configuration.
+    fn with_platform(
+        &mut self,
+        store: &ContentStore,
+        facts: Arc<ImageFacts>,
+        listed: Option<&Platform>,
+    ) -> Arc<ImageFacts> {
+        if !facts.platform.is_empty() {
+            return facts;
+        }
+        let own = || {
+            let config = facts.blobs.iter().find(|blob| blob.config)?;
+            Platform::of_config(&store.peek(&config.digest, MAX_MANIFEST)?)
+        };
+        let Some(platform) = listed.cloned().or_else(own) else {
+            return facts;
+        };
+        let facts = Arc::new(ImageFacts {
+            platform: platform.to_string(),
+            ..(*facts).clone()
+        });
+        self.known
+            .insert(facts.digest, HeldManifest::Image(facts.clone()));
+        facts
+    }
+
+    fn image(
+        &mut self,
+        store: &ContentStore,
+        key: ImageKey,
+        name: HeldImageName,
+        facts: Arc<ImageFacts>,
+    ) {
+        let snapshot = &mut self.snapshot;
+        if let Some(held) = snapshot.images.get_mut(&key) {
+            let held = Arc::make_mut(held);
+            if held.names.len() < MAX_NAMES {
+                held.names.push(name);
+            }
+            // An index of this repository may have named the platform that no other did.
+            snapshot.facts.insert(facts.digest, facts);
+            return;
+        }
+        if snapshot.images.len() >= MAX_IMAGES {
+            snapshot.left_off = snapshot.left_off.saturating_add(1);
+            return;
+        }
+        let blobs = facts.blobs.iter();
+        let size_of = |digest| {
+            store
+                .size_of(digest)
+                .or_else(|| self.public.size_of(digest))
+        };
+        let held = HeldImage {
+            key,
+            names: vec![name],
+            blobs: HeldBlobMask::of(blobs.map(|blob| size_of(&blob.digest).is_some())),
+        };
+        snapshot.images.insert(key, Arc::new(held));
+        snapshot.facts.insert(facts.digest, facts);
+    }
+}
+
+/// The indexes that list `image`, directly or through other indexes.
+fn parent_indexes(image: &Digest, listed: &BTreeMap<Digest, Vec<Digest>>) -> BTreeSet<Digest> {
+    let mut found = BTreeSet::new();
+    let mut pending = vec![*image];
+    while let Some(digest) = pending.pop() {
+        let indexes = listed.get(&digest).into_iter().flatten();
+        pending.extend(indexes.filter(|index| found.insert(**index)));
+    }
+    found
+}
+
+/// What a repository calls an image: its tags, and those of the indexes above it.
+fn name(name: &RepositoryRecords, image: &Digest, indexes: &BTreeSet<Digest>) -> HeldImageName {
+    let tags = name.tags.iter();
+    let tags = tags.filter(|(tag, _)| referrers_subject(tag).is_none());
+    let tags =
+        tags.filter(|(_, record)| record.digest == *image || indexes.contains(&record.digest));
+    let mut tags: Vec<_> = tags
+        .map(|(tag, record)| TagName {
+            tag: tag.clone(),
+            named: record.digest,
+            checked_ms: record.checked_ms,
+        })
+        .collect();
+    tags.sort_by_key(|tag| std::cmp::Reverse(tag.checked_ms));
+    tags.truncate(MAX_TAGS);
+    tags.sort_by(|one, other| one.tag.cmp(&other.tag));
+    HeldImageName {
+        repository: name.repository.clone(),
+        tags,
+        indexes: indexes.iter().take(MAX_INDEXES).copied().collect(),
+    }
+}

@@ -1,0 +1,279 @@
+//! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
+//! repositories and names. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
+//! The layers of each confirmed manifest are then [proved](darner_mirror_content::proofs), one at a time.
+//! No pull renews these answers, so they are renewed here, and the cluster can serve the images in an outage weeks later.
+//!
+//! That costs the cluster one `GET` for each layer, and one for each manifest, which Docker Hub counts as a pull.
+
+use std::collections::HashSet;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use darner_mirror_content::ContentService;
+use darner_mirror_content::proofs::excerpts::ProofFailure;
+use darner_mirror_resolve::names::{LearnImageOutcome, MAX_MANIFEST, Resolver, links};
+use darner_mirror_store::ContentStore;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository};
+use darner_proto::oci::ImageName;
+use darner_proto::peer::ResolveTarget;
+use darner_service::backoff::Pauses;
+use darner_service::shutdown::ProcessShutdown;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::folder::list_blobs;
+use super::{RuntimeContent, open};
+
+/// Only these configurations name the content of every layer. That of an artifact is often empty, and the same in
+/// public and private repositories.
+const IMAGE_CONFIGS: [&str; 2] = [
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+];
+/// Between requests, since all nodes of a new cluster start at the same time.
+const PAUSE: Duration = Duration::from_millis(100);
+/// For requests that got no response.
+const RETRY_BACKOFF: Pauses = Pauses::new(Duration::from_secs(60), Duration::from_secs(3600));
+/// A quarter of the time for which an answer is served in an outage.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+
+#[derive(Debug)]
+pub(crate) struct RuntimeImageList {
+    labels: Vec<(Digest, Repository)>,
+    names: Vec<(Digest, ImageName)>,
+    folder: PathBuf,
+    confirmed: Arc<Notify>,
+    not_public: Arc<Mutex<HashSet<Repository>>>,
+    resolver: Resolver,
+    service: ContentService,
+    public: ContentStore,
+}
+
+#[derive(Deserialize)]
+struct RuntimeManifestJson {
+    config: RuntimeConfigJson,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RuntimeConfigJson {
+    media_type: String,
+}
+
+impl RuntimeImageList {
+    pub(crate) fn new(
+        content: &RuntimeContent,
+        resolver: Resolver,
+        service: ContentService,
+    ) -> Self {
+        Self {
+            labels: content.origins.labels(),
+            names: content.origins.names.clone(),
+            folder: content.folder.blobs(),
+            confirmed: content.confirmed.clone(),
+            not_public: content.not_public.clone(),
+            resolver,
+            service,
+            public: content.public.clone(),
+        }
+    }
+
+    /// Asks the registries which of the images are public, until the process drains.
+    pub(crate) async fn learn(self, shutdown: ProcessShutdown) {
+        tokio::select! {
+            () = self.ask_about_all() => {}
+            () = shutdown.draining() => {}
+        }
+    }
+
+    async fn ask_about_all(&self) {
+        loop {
+            let (mut labels, mut names) = (self.labels.clone(), self.names.clone());
+            let (began, mut pause) = (Instant::now(), RETRY_BACKOFF.first);
+            loop {
+                labels = self.learn_manifests(labels).await;
+                // A name is asked about only once its image is known to be public.
+                let unanswered = self.learn_names(&names).await;
+                if labels.is_empty() {
+                    names = unanswered;
+                }
+                if labels.is_empty() && names.is_empty() || began.elapsed() > RENEWAL_INTERVAL {
+                    break;
+                }
+                sleep(pause).await;
+                pause = RETRY_BACKOFF.after(pause);
+            }
+            sleep_until(began + RENEWAL_INTERVAL).await;
+        }
+    }
+
+    /// Returns those that got no answer.
+    async fn learn_manifests(
+        &self,
+        labels: Vec<(Digest, Repository)>,
+    ) -> Vec<(Digest, Repository)> {
+        let (mut unanswered, mut not_public) = (Vec::new(), Vec::new());
+        let mut public = Vec::new();
+        for (digest, repository) in labels {
+            let Some(manifest) = read_json(&self.folder, digest)
+                .await
+                .filter(|it| is_image(it))
+            else {
+                continue;
+            };
+            match self
+                .resolver
+                .learn_image(&repository, &digest, &manifest)
+                .await
+            {
+                LearnImageOutcome::Known => continue,
+                LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
+                LearnImageOutcome::NotPublic => not_public.push(repository),
+                LearnImageOutcome::Public => {
+                    self.service.protect_in_cluster(
+                        &repository,
+                        &ResolveTarget::Manifest(Reference::Digest(digest)),
+                    );
+                    public.push((digest, repository));
+                }
+            }
+            sleep(PAUSE).await;
+        }
+        let (folder, store) = (self.folder.clone(), self.public.clone());
+        let private = tokio::task::spawn_blocking(move || private_blobs(&folder, &store)).await;
+        let Ok(Ok(private)) = private else {
+            return [unanswered, public].concat();
+        };
+        self.service.set_private_in_runtime(private);
+        for (digest, repository) in public {
+            if self.prove_blobs(&repository, digest).await == Err(ProofFailure::Unavailable) {
+                unanswered.push((digest, repository));
+            }
+            self.confirmed.notify_one();
+        }
+        // Only now, so that a layer that a public image has too is offered as public.
+        self.not_public.lock().extend(not_public);
+        self.confirmed.notify_one();
+        unanswered
+    }
+
+    /// Proves those blobs of a public manifest that the runtime has. A refused one does not hold up the others.
+    async fn prove_blobs(
+        &self,
+        repository: &Repository,
+        manifest: Digest,
+    ) -> Result<(), ProofFailure> {
+        let manifest = read_json(&self.folder, manifest).await.unwrap_or_default();
+        for (digest, _) in links(&manifest) {
+            let path = self.folder.join(digest.hex());
+            let opened = tokio::task::spawn_blocking(move || {
+                let file = open(&path).ok()?;
+                Some((file.metadata().ok()?.len(), file))
+            });
+            let Ok(Some((size, file))) = opened.await else {
+                continue;
+            };
+            match self
+                .service
+                .prove_runtime_file(repository, digest, file, size)
+                .await
+            {
+                Err(ProofFailure::Refused) => {
+                    tracing::warn!(source = %repository, %digest, "a layer of the container runtime is not shared as public, because this registry has not sent it")
+                }
+                proved => proved?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns those that got no answer.
+    async fn learn_names(&self, names: &[(Digest, ImageName)]) -> Vec<(Digest, ImageName)> {
+        let mut unanswered = Vec::new();
+        for (digest, name) in names {
+            let Some(manifest) = read_json(&self.folder, *digest).await else {
+                continue;
+            };
+            match self.resolver.learn_name(name, digest, &manifest).await {
+                LearnImageOutcome::Known => continue,
+                LearnImageOutcome::Unanswered => unanswered.push((*digest, name.clone())),
+                LearnImageOutcome::NotPublic => {}
+                LearnImageOutcome::Public => self.service.protect_in_cluster(
+                    &name.repository,
+                    &ResolveTarget::Manifest(name.reference.clone()),
+                ),
+            }
+            sleep(PAUSE).await;
+        }
+        unanswered
+    }
+}
+
+/// What the runtime's manifests list that are not public, and those manifests themselves. Blocks.
+fn private_blobs(folder: &Path, public: &ContentStore) -> io::Result<HashSet<Digest>> {
+    let mut private = HashSet::new();
+    for digest in list_blobs(folder)?.into_keys() {
+        if public.senders(&digest).is_empty()
+            && let Some(json) = read_json_blocking(folder, digest)
+        {
+            private.insert(digest);
+            private.extend(links(&json).into_iter().map(|(listed, _)| listed));
+        }
+    }
+    Ok(private)
+}
+
+fn is_image(manifest: &[u8]) -> bool {
+    let parsed = serde_json::from_slice::<RuntimeManifestJson>(manifest);
+    parsed.is_ok_and(|it| IMAGE_CONFIGS.contains(&it.config.media_type.as_str()))
+}
+
+/// Reads the runtime's file if it may be a manifest. Of a layer it reads one byte.
+async fn read_json(folder: &Path, digest: Digest) -> Option<Bytes> {
+    let folder = folder.to_owned();
+    let read = tokio::task::spawn_blocking(move || read_json_blocking(&folder, digest));
+    read.await.ok()?
+}
+
+pub(super) fn read_json_blocking(folder: &Path, digest: Digest) -> Option<Bytes> {
+    let file = open(&folder.join(digest.hex())).ok()?;
+    let size = file.metadata().ok()?.len();
+    let mut first = [0];
+    file.read_exact_at(&mut first, 0).ok()?;
+    if size > MAX_MANIFEST || first != *b"{" {
+        return None;
+    }
+    let mut bytes = vec![0; usize::try_from(size).ok()?];
+    file.read_exact_at(&mut bytes, 0).ok()?;
+    digest.matches(&bytes).then(|| Bytes::from(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_manifests_of_images_are_asked_about() {
+        let folder = tempfile::tempdir().unwrap();
+        let with = |config| format!(r#"{{"config":{{"mediaType":"{config}"}},"layers":[]}}"#);
+        for (text, expected) in [
+            (with(IMAGE_CONFIGS[0]), true),
+            (with(IMAGE_CONFIGS[1]), true),
+            (with("application/vnd.oci.empty.v1+json"), false),
+            ("{}".to_owned(), false),
+            (String::new(), false),
+        ] {
+            let digest = Digest::sha256(text.as_bytes());
+            std::fs::write(folder.path().join(digest.hex()), &text).unwrap();
+            let found = read_json(folder.path(), digest).await;
+            assert_eq!(found.is_some_and(|it| is_image(&it)), expected, "{text}");
+        }
+    }
+}
