@@ -41,8 +41,10 @@ pub(super) async fn edit(
     change: impl FnOnce(&WithJson<StoredCluster>, &mut Value),
 ) -> Result<WithJson<StoredCluster>, ClientError> {
     let body = |stored: WithJson<StoredCluster>| {
-        let writable = ["position", "members", "rules"];
-        let mut cluster = Value::from_iter(writable.map(|key| (key, stored.json[key].clone())));
+        let mut cluster: Value = ["position", "members", "rules"]
+            .into_iter()
+            .filter_map(|key| Some((key, stored.json.get(key)?.clone())))
+            .collect();
         change(&stored, &mut cluster);
         cluster
     };

@@ -333,7 +333,7 @@ fn an_edit_changes_one_field_and_keeps_those_of_a_later_manager() {
     let registry = json!({ "registry": "a.example", "later": 1 });
     let rules =
         json!({ "later": 2, "limits": { "later": 3, "upload": 4 }, "upstreams": [registry] });
-    let stored = json!({ "position": 1, "members": { "later": 5 }, "rules": rules });
+    let stored = json!({ "members": { "later": 5 }, "rules": rules });
     let user =
         LoggedInUser::at_manager_with(json!({ "GET clusters/c": stored, "PUT clusters/c": ECHO }));
     for (edit, field, value) in [
