@@ -38,7 +38,7 @@ pub struct FetchedManifest {
     pub digest: Digest,
     /// `Content-Type` without parameters, or what the manifest says of itself.
     pub media_type: String,
-    /// As upstream sent them, at most [`MAX_MANIFEST`].
+    /// As upstream sent them, at most `MAX_MANIFEST`.
     pub bytes: Bytes,
 }
 
