@@ -36,6 +36,7 @@ struct RegistryFront {
     address: SocketAddr,
     pieces: SocketAddr,
     pods: Option<SocketAddr>,
+    proxy: Option<SocketAddr>,
     client: reqwest::Client,
     shutdown: ProcessShutdown,
     metrics: MetricsRegistry,
@@ -69,12 +70,14 @@ impl RegistryFront {
         let [(_, address), (_, pieces), ..] = mirror.addresses()[..] else {
             panic!("there are two listeners");
         };
-        let pods = mirror.addresses().get(2).map(|(_, address)| *address);
+        let [pods, proxy] = ["pods", "proxy"]
+            .map(|name| Some(mirror.addresses().iter().find(|it| it.0 == name)?.1));
         mirror.serve();
         Self {
             address,
             pieces,
             pods,
+            proxy,
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
             shutdown,
             metrics,

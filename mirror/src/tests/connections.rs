@@ -156,11 +156,16 @@ async fn only_whole_path_elements_choose_a_front_end() {
 async fn the_router_adds_no_length_to_the_response_to_a_head() {
     let fake = MockRegistry::start();
     let layer = fake.image("a/b", 1000).layer;
-    let front = RegistryFront::start(&fake).await;
-    let request = format!(
-        "HEAD /v2/a/b/blobs/{layer} HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\nConnection: close\r\n\r\n"
-    );
-    let response = front.raw(request.as_bytes()).await;
-    assert!(response.starts_with("HTTP/1.1 304 "), "{response}");
-    assert!(!response.contains("content-length"), "{response}");
+    let with_proxy = |it: &mut Settings| it.proxy.listen = Some("127.0.0.1:0".parse().unwrap());
+    let mut front = RegistryFront::with(&fake, with_proxy).await;
+    let proxy = (front.proxy.unwrap(), fake.server.url());
+    for (address, base) in [(front.address, String::new()), proxy] {
+        front.address = address;
+        let request = format!(
+            "HEAD {base}/v2/a/b/blobs/{layer} HTTP/1.1\r\nHost: x\r\nIf-None-Match: *\r\nConnection: close\r\n\r\n"
+        );
+        let response = front.raw(request.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 304 "), "{response}");
+        assert!(!response.contains("content-length"), "{response}");
+    }
 }

@@ -146,6 +146,7 @@ impl ProxyFront {
         let reads = matches!(*request.method(), Method::GET | Method::HEAD);
         let registry = self.upstreams.registry_at(&url);
         if let Some(registry) = registry.filter(|_| reads && target::is_image_content(&url)) {
+            let method = request.method().clone();
             let (mut parts, _) = request.into_parts();
             parts.uri = target::registry_front_uri(&url, &registry)?;
             let Ok(response) = self
@@ -153,7 +154,7 @@ impl ProxyFront {
                 .clone()
                 .oneshot(Request::from_parts(parts, Body::empty()))
                 .await;
-            return Ok(response);
+            return Ok(without_implied_length(&method, response));
         }
         let (parts, body) = request.into_parts();
         let has_body = !http_body::Body::is_end_stream(&body);
