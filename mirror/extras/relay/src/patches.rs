@@ -133,11 +133,11 @@ impl Patches {
         }
         let (bytes, seconds) = (patch.size(), began.elapsed().as_secs_f64());
         match &made {
-            Some(Ok(())) => tracing::info!(%target, bytes, seconds, "made a patch"),
+            Some(Ok(())) => tracing::info!(task = %target, bytes, seconds, "made a patch"),
             Some(Err(PatchError::Io(error))) => {
-                tracing::warn!(%target, bytes, %error, "cannot make a patch")
+                tracing::warn!(task = %target, bytes, %error, "cannot make a patch")
             }
-            Some(Err(why)) => tracing::info!(%target, bytes, %why, "a patch ends early"),
+            Some(Err(why)) => tracing::info!(task = %target, bytes, %why, "a patch ends early"),
             None => {}
         }
         patch.end();
