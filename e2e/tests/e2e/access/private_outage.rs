@@ -103,7 +103,11 @@ async fn check_reveals_nothing(held: &TestImage, strangers: &[TestClient]) -> Re
                     };
                     let mut responses = ask().await?;
                     // The challenges that follow a runtime's `HEAD` end after ten seconds, perhaps between two of these requests.
-                    if responses[0].starts_with("401 ") != responses[1].starts_with("401 ") {
+                    // On a busy machine, one of them may also time out before the registry's 429 arrives.
+                    let any_has = |text| responses.iter().any(|it| it.contains(text));
+                    if responses[0].starts_with("401 ") != responses[1].starts_with("401 ")
+                        || any_has("did not answer in time") && any_has("(429)")
+                    {
                         responses = ask().await?;
                     }
                     // A client without a password gets a challenge, as from the registry.
