@@ -612,6 +612,9 @@ const MAX_INVITED: usize = 64;
 
 impl SchedulerState {
     /// Invites more seeds to replicate popular content, in weighted rendezvous order.
+    ///
+    /// Called when a mirror has finished. Any earlier, a seed would spend its links on the copy while the swarm waits for
+    /// another layer that only it can send. Also called when a window joins, since windows that drift apart depend on the copies.
     pub(super) fn invite_seeds(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|_| !id.is_private_task()) else {
             return;

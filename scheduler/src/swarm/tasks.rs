@@ -215,7 +215,9 @@ impl SchedulerState {
         if !known {
             self.participant_joined(&id, session);
         }
-        self.invite_seeds(&id);
+        if join.window.is_some() {
+            self.invite_seeds(&id);
+        }
     }
 
     fn has_room(&self, session: SessionId, id: &TaskId) -> bool {
@@ -268,6 +270,10 @@ impl SchedulerState {
     pub(super) fn leave(&mut self, session: SessionId, id: &TaskId, outcome: Outcome) {
         if outcome == Outcome::Complete {
             self.holder_found(session, id);
+            let node = self.hosts.get(session);
+            if node.is_some_and(|node| node.host.role == Role::Mirror) {
+                self.invite_seeds(id);
+            }
         }
         self.drop_participant(id, session);
         match outcome {

@@ -1,5 +1,7 @@
 //! Leases: which node reads upstream, and when.
 
+use darner_proto::position::DownloadPosition;
+
 use super::*;
 
 fn refused() -> SchedulerMessage {
@@ -44,6 +46,42 @@ fn a_cold_task_is_leased_to_exactly_one_seed() {
             repositories: vec![repository_named("library/debian")],
         }
     );
+}
+
+#[test]
+fn a_second_seed_copies_popular_content_once_a_mirror_has_it_or_lacks_room_for_it() {
+    let (task, outcome) = (task(), Outcome::Complete);
+    let window = Some(DownloadPosition {
+        is_window: true,
+        ..DownloadPosition::of_file(&held(10, &[]))
+    });
+    for cause in [
+        NodeMessage::Leave { task, outcome },
+        NodeMessage::Join(Join {
+            window,
+            ..join(10, &[])
+        }),
+    ] {
+        let names: Vec<_> = (0..130).map(|number| format!("m-{number}")).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
+        let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &names);
+        for name in &names {
+            cluster.join(name, join(10, &[]));
+        }
+        let [(reader, lease)] = cluster.leases().try_into().unwrap();
+        cluster.join(&reader, claim(10, &[], lease.lease, 0..10));
+        cluster.send(&reader, gained(&[0..10]));
+        cluster.leave(&reader, Outcome::Complete);
+        cluster.leave("m-0", Outcome::Abandoned);
+        assert_eq!(cluster.leases(), []);
+
+        cluster.send("m-1", cause.clone());
+        let [(second, invitation)] = cluster.leases().try_into().unwrap();
+        assert!(second.starts_with("s-") && second != reader);
+        assert_eq!(invitation.ranges, []);
+        cluster.send("m-2", cause);
+        assert_eq!(cluster.leases(), []);
+    }
 }
 
 #[test]

@@ -44,6 +44,10 @@ fn a_seed_that_has_not_joined_hears_nothing_of_a_private_task() {
     assert_eq!(cluster.received("s-1"), []);
     assert_eq!(cluster.received("s-2"), []);
     assert_eq!(cluster.refuse_private(), "m-0");
+    let (task, outcome) = (private_task(), Outcome::Complete);
+    cluster.send("m-1", NodeMessage::Leave { task, outcome });
+    assert_eq!(cluster.received("s-1"), []);
+    assert_eq!(cluster.received("s-2"), []);
 }
 
 #[test]
