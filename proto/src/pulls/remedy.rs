@@ -35,7 +35,7 @@ impl PullProblem {
                 Remedy::Advice("set HF_TOKEN for the client")
             }
             (Self::NoCredentials, _) => Remedy::Advice(
-                "give the client credentials; Podman and CRI-O must also log in to the mirror, which [registry] logins allows",
+                "give the client credentials; Podman, CRI-O and Docker's classic image store need [registry] logins, and the first two must also log in to the mirror",
             ),
             (Self::Busy, _) => {
                 Remedy::Advice("raise [registry] max_requests in the settings of the mirrors")
