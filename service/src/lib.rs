@@ -26,6 +26,7 @@ pub mod printable;
 pub mod replace;
 pub mod secret;
 pub mod shutdown;
+pub mod tcp;
 pub mod telemetry;
 pub mod text_file;
 pub mod thread_times;

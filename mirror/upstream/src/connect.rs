@@ -14,12 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use darner_service::tcp::first_to_accept;
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, ClientBuilder, Request, Response};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tower::BoxError;
 use tower::util::MapFutureLayer;
 use url::{Host, Url};
@@ -31,9 +30,6 @@ use super::timeouts::HANDSHAKE;
 
 /// A connection is late after this time.
 const PROBE_AFTER: Duration = Duration::from_millis(500);
-/// The head start of each address before the next, as in RFC 8305.
-const HEAD_START: Duration = Duration::from_millis(250);
-const MAX_RACED_ADDRESSES: usize = 32;
 const MAX_PREFERRED: u64 = 1000;
 const PREFERRED_FOR: Duration = Duration::from_secs(10 * 60);
 
@@ -140,7 +136,13 @@ impl Dialer {
 
     /// Returns the address that answers first, and remembers it.
     async fn probe(&self, url: &Url, addresses: &[SocketAddr]) -> io::Result<SocketAddr> {
-        let (first, _) = first_to_accept(addresses, self.tcp_timeout).await?;
+        let accepted = first_to_accept(addresses, self.tcp_timeout).await;
+        let (first, _) = accepted.map_err(|error| match error.kind() {
+            kind @ io::ErrorKind::TimedOut => {
+                io::Error::new(kind, format!("{error} (connect_timeout)"))
+            }
+            _ => error,
+        })?;
         if let Some(name) = url.domain() {
             self.preferred.insert(name.to_owned(), first.ip()).await;
         }
@@ -245,33 +247,4 @@ impl Resolve for CheckedAddresses {
         let addresses = ADDRESSES.try_with(|addresses| addresses.clone().into_iter());
         Box::pin(async move { Ok(Box::new(addresses?) as Addrs) })
     }
-}
-
-/// Connects to the address that accepts first. All attempts start within the first third of `limit`.
-pub async fn first_to_accept(
-    addresses: &[SocketAddr],
-    limit: Duration,
-) -> io::Result<(SocketAddr, TcpStream)> {
-    let addresses = &addresses[..addresses.len().min(MAX_RACED_ADDRESSES)];
-    let head_start = HEAD_START.min(limit / 3 / addresses.len().max(1) as u32);
-    let attempt = |(position, address): (u32, SocketAddr)| async move {
-        sleep(head_start * position).await;
-        Ok((address, TcpStream::connect(address).await?))
-    };
-    let attempts = (0..).zip(addresses.iter().copied()).map(attempt);
-    let mut attempts: FuturesUnordered<_> = attempts.collect();
-    let race = async {
-        let mut last = Err(io::ErrorKind::NotFound.into());
-        while let Some(outcome) = attempts.next().await {
-            last = outcome;
-            if last.is_ok() {
-                break;
-            }
-        }
-        last
-    };
-    timeout(limit, race).await.unwrap_or_else(|_| {
-        let why = format!("no address accepted a connection within {limit:?} (connect_timeout)");
-        Err(io::Error::new(io::ErrorKind::TimedOut, why))
-    })
 }

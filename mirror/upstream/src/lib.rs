@@ -92,7 +92,6 @@ use table::{RegistryClientFactory, UpstreamTable};
 use wildcard::Wildcard;
 
 pub use body::ByteStream;
-pub use connect::first_to_accept;
 pub use content::{BlobBody, FetchedManifest, ManifestHead};
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_service::tcp;
 use darner_service::telemetry::with_causes;
 use http::Uri;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
@@ -15,11 +16,9 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::ServerName;
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt as _;
-
-use super::connect::first_to_accept;
 
 /// A full link queues packets for seconds.
 const TCP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -87,14 +86,7 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
         80
     };
     let port = uri.port_u16().unwrap_or(usual_port);
-    let addresses = Vec::from_iter(lookup_host((host_of(uri), port)).await?);
-    let (_, tcp) = first_to_accept(&addresses, TCP_TIMEOUT)
-        .await
-        .map_err(|error| match error.kind() {
-            // Its text names a setting of registries.
-            kind @ io::ErrorKind::TimedOut => kind.into(),
-            _ => error,
-        })?;
+    let tcp = tcp::connect(host_of(uri), port, TCP_TIMEOUT).await?;
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }

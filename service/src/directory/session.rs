@@ -30,7 +30,6 @@ use crate::shutdown::ProcessShutdown;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Pauses double up to this, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(2500);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the manager to deregister this host.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,7 +88,6 @@ impl ManagerSession {
     ) -> Self {
         let channel = endpoint
             .clone()
-            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(PROBE_INTERVAL)
             .keep_alive_timeout(PROBE_INTERVAL)
             .tcp_nodelay(true)

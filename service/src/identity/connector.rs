@@ -12,7 +12,6 @@ use darner_proto::timeouts;
 use http::Uri;
 use http::uri::Authority;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -22,6 +21,7 @@ use super::read_ahead::ReadAhead;
 use super::stream::PeerStream;
 use super::tls::Protocol;
 use super::{ProcessIdentity, session_name};
+use crate::tcp;
 
 /// Clones share the identity.
 #[derive(Debug, Clone)]
@@ -118,9 +118,11 @@ impl Connector {
     async fn connect(&self, authority: &Authority) -> Result<PeerStream, ConnectError> {
         let host = authority.host().trim_matches(['[', ']']);
         let port = authority.port_u16().ok_or(ConnectError::Address)?;
-        let tcp = timeout(self.connect_timeout, TcpStream::connect((host, port))).await;
-        let tcp = tcp.map_err(|_| ConnectError::Timeout)?;
-        let tcp = tcp.map_err(ConnectError::Tcp)?;
+        let tcp = tcp::connect(host, port, self.connect_timeout).await;
+        let tcp = tcp.map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => ConnectError::Timeout,
+            _ => ConnectError::Tcp(error),
+        })?;
         if let Err(error) = tcp.set_nodelay(true) {
             tracing::debug!(%error, "small messages may be late on a connection");
         }

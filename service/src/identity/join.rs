@@ -45,6 +45,7 @@ use crate::backoff::Pauses;
 use crate::clock::now_seconds;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
+use crate::tcp;
 use crate::telemetry::with_causes;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,8 +94,7 @@ pub(super) async fn open(
     let identity = ProcessIdentity::new(material, trust, false, metrics);
     let identity = identity.map_err(|source| unusable(&files, source))?;
     let endpoint = Endpoint::from_shared(manager.clone())
-        .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?
-        .connect_timeout(timeouts::HANDSHAKE);
+        .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?;
     let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
     let renewing = ManagerIssuer {
         channel: endpoint.connect_with_connector_lazy(connector),
@@ -232,7 +232,6 @@ impl ClusterJoin {
         Ok(Self {
             manager: Endpoint::from_shared(manager.to_owned())
                 .map_err(|_| IdentityError::Join(JoinError::Address(manager.to_owned())))?
-                .connect_timeout(timeouts::HANDSHAKE)
                 .timeout(ANSWER_TIMEOUT),
             token: JoinToken::read(path, role).map_err(|source| {
                 let path = path.clone();
@@ -344,7 +343,8 @@ fn connect(uri: Uri, config: Arc<ClientConfig>, is_known: bool) -> Connecting {
         let authority = uri.authority();
         let authority = authority.ok_or_else(|| std::io::Error::other("no host"))?;
         let host = authority.host().trim_matches(['[', ']']);
-        let tcp = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
+        let port = authority.port_u16().unwrap_or(443);
+        let tcp = tcp::connect(host, port, timeouts::HANDSHAKE).await?;
         let name = session_name(authority.as_str());
         let handshake = TlsConnector::from(config).connect(name, tcp);
         let tls = timeout(timeouts::HANDSHAKE, handshake).await??;

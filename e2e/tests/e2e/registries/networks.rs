@@ -1,5 +1,5 @@
 //! The network to the registry: in each of [`NETWORKS`], skopeo gets the same bytes through the mirror as directly, and
-//! not much later.
+//! not much later. A node also reaches its manager in each of them.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,9 @@ use anyhow::{Result, ensure};
 use darner_e2e::clients::http::TestClient;
 use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::clients::system::System;
-use darner_e2e::cluster::up_settings_at;
+use darner_e2e::cluster::{
+    member_settings, settings_without_upstream, up_settings_at, wait_for_nodes,
+};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::machine;
 use darner_e2e::network::netns;
@@ -96,6 +98,20 @@ impl NetworkFixture<'_> {
         waits.check(delay)?;
         PullTimes { direct, mirrored }.check(Duration::ZERO)
     }
+
+    /// The manager has the same name and addresses as the registry. Only it can tell the node where the scheduler is.
+    async fn join_manager(&self) -> Result<()> {
+        let up = self
+            .start(&self.settings()?.set("manager.listen", "[::]:7423"))
+            .await?;
+        let settings = settings_without_upstream(self.scene, "node")?;
+        let settings = member_settings(self.scene, &up, settings, "mirror")?
+            .set("manager.address", format!("https://{HOST}:7423"));
+        let mut command = netns::enter(self.network.process())?;
+        command.arg(machine::darner()?);
+        let _node = Darner::start_by(self.scene, "node", "mirror", &settings, command).await?;
+        wait_for_nodes(&up, 2).await
+    }
 }
 
 #[test]
@@ -167,6 +183,18 @@ mod timed {
         std::thread::scope(|scope| {
             for quirk in NETWORKS {
                 scope.spawn(|| in_network(*quirk, async |fixture| fixture.compare().await));
+            }
+        });
+    }
+
+    #[test]
+    fn whatever_the_network_a_node_joins_its_manager() {
+        std::thread::scope(|scope| {
+            for quirk in NETWORKS {
+                let name = format!("{}-manager", quirk.name).leak();
+                let quirk = NetworkQuirk { name, ..*quirk };
+                scope
+                    .spawn(move || in_network(quirk, async |fixture| fixture.join_manager().await));
             }
         });
     }
