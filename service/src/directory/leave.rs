@@ -8,6 +8,7 @@ use super::session::with_timeout;
 use super::{DirectoryError, manager_endpoint};
 use crate::identity::{PeerRole, ProcessIdentity, Protocol};
 use crate::settings::Settings;
+use crate::telemetry::with_causes;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
@@ -25,7 +26,10 @@ pub async fn leave(settings: &Settings, identity: &ProcessIdentity) -> Result<()
     let url = settings.manager.address.as_ref();
     let endpoint = manager_endpoint(url.ok_or(LeaveError::NoManager)?, identity.scheme())?;
     let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
-    let mut client = ManagerClient::new(endpoint.connect_with_connector_lazy(connector));
+    // Connects first, so that slow DNS does not use up the request's time.
+    let channel = endpoint.connect_with_connector(connector).await;
+    let channel = channel.map_err(|error| LeaveError::Request(with_causes(&error)))?;
+    let mut client = ManagerClient::new(channel);
     let request = wire::DeregisterRequest {
         id: settings.node.id.to_string(),
         role: wire::Role::from(settings.mirror.role).into(),

@@ -11,7 +11,6 @@ use darner_e2e::cluster::{
     member_settings, settings_without_upstream, up_settings_at, wait_for_nodes,
 };
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::machine;
 use darner_e2e::network::netns;
 use darner_e2e::registry::quirks::network::{
     HOST, NETWORKS, NetworkQuirk, PLAIN, PORT, QuirkyNetwork,
@@ -21,6 +20,7 @@ use darner_e2e::registry::quirks::{
 };
 use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
+use darner_e2e::{machine, process};
 
 /// A registry without quirks in a network with one.
 struct NetworkFixture<'a> {
@@ -100,7 +100,7 @@ impl NetworkFixture<'_> {
     }
 
     /// The manager has the same name and addresses as the registry. Only it can tell the node where the scheduler is.
-    async fn join_manager(&self) -> Result<()> {
+    async fn join_and_leave(&self) -> Result<()> {
         let up = self
             .start(&self.settings()?.set("manager.listen", "[::]:7423"))
             .await?;
@@ -109,8 +109,13 @@ impl NetworkFixture<'_> {
             .set("manager.address", format!("https://{HOST}:7423"));
         let mut command = netns::enter(self.network.process())?;
         command.arg(machine::darner()?);
-        let _node = Darner::start_by(self.scene, "node", "mirror", &settings, command).await?;
-        wait_for_nodes(&up, 2).await
+        let mut node = Darner::start_by(self.scene, "node", "mirror", &settings, command).await?;
+        wait_for_nodes(&up, 2).await?;
+        node.stop().await?;
+        let mut leave = netns::enter(self.network.process())?;
+        leave.arg(machine::darner()?).args(["leave", "--config"]);
+        leave.arg(self.scene.path("node.toml"));
+        process::run(leave).await.map(drop)
     }
 }
 
@@ -188,13 +193,14 @@ mod timed {
     }
 
     #[test]
-    fn whatever_the_network_a_node_joins_its_manager() {
+    fn whatever_the_network_a_node_joins_and_leaves_its_cluster() {
         std::thread::scope(|scope| {
             for quirk in NETWORKS {
                 let name = format!("{}-manager", quirk.name).leak();
                 let quirk = NetworkQuirk { name, ..*quirk };
-                scope
-                    .spawn(move || in_network(quirk, async |fixture| fixture.join_manager().await));
+                scope.spawn(move || {
+                    in_network(quirk, async |fixture| fixture.join_and_leave().await)
+                });
             }
         });
     }
