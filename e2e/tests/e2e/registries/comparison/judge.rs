@@ -45,6 +45,9 @@ const LEARNING_REQUESTS: usize = 10;
 /// What nodes may ask anonymously about a refused name that could be public: three requests, each with a new token. A refused
 /// token would be refused again after the repository has turned public.
 const ANONYMOUS_CHECKS: usize = 6;
+/// A manifest's digest may take four requests. Without seeds the owning mirror asks first, and the node verifies its refusal.
+/// That happens for the runtime's `HEAD` before the challenge, and again for the one after it.
+const ANONYMOUS_CHECKS_OF_DIGEST: usize = 8;
 
 /// A request through the mirror, and the registry's answers to the same request.
 #[derive(Debug)]
@@ -644,10 +647,10 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
     let is_anonymous_check =
         |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
     let checks = pull.window().iter().filter(is_anonymous_check).count();
-    let allowed = if was_public || pull.public_registry {
-        ANONYMOUS_CHECKS
-    } else {
-        0
+    let allowed = match last.step.request.wanted {
+        _ if !was_public && !pull.public_registry => 0,
+        Wanted::Manifest(_) => ANONYMOUS_CHECKS_OF_DIGEST,
+        Wanted::Tag(_) | Wanted::Blob(_) => ANONYMOUS_CHECKS,
     };
     vec![
         (RuleException::RepeatsAfter401, repeats),
