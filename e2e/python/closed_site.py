@@ -1,5 +1,6 @@
 """A cluster of real processes on loopback that gets its images from layouts, for the scripts on `darner import`."""
 
+import functools
 import hashlib
 import itertools
 import json
@@ -184,12 +185,16 @@ class Site:
 
     def wait_until_joined(self) -> None:
         """Until the first node finds a new file of each other one."""
-        for node in self.nodes:
-            content = os.urandom(16)
+
+        def has_joined(node: Process, content: bytes) -> bool:
+            # A full store may refuse the file, or evict it before the next attempt.
             path = f"/file/{digest_of(content)}"
-            if request(node.url("registry") + path, data=content, method="PUT") is not None:
-                url = self.nodes[0].url("registry") + path
-                wait_until(lambda url=url: request(url, method="HEAD") is not None, f"{node.name} to join")
+            if request(node.url("registry") + path, data=content, method="PUT") is None:
+                return True
+            return request(self.nodes[0].url("registry") + path, method="HEAD") is not None
+
+        for node in self.nodes:
+            wait_until(functools.partial(has_joined, node, os.urandom(16)), f"{node.name} to join")
 
     def copies(self, images: Iterable[Image]) -> int:
         """Of the rarest blob."""
