@@ -45,7 +45,7 @@ const LEARNING_REQUESTS: usize = 10;
 /// What nodes may ask anonymously about a refused name that could be public: three requests, each with a new token. A refused
 /// token would be refused again after the repository has turned public.
 const ANONYMOUS_CHECKS: usize = 6;
-/// A manifest's digest may take four requests. Without seeds the owning mirror asks first, and the node verifies its refusal.
+/// A manifest's digest may take four requests, each with a token. Without seeds the owner asks, and the node verifies its refusal.
 /// That happens for the runtime's `HEAD` before the challenge, and again for the one after it.
 const ANONYMOUS_CHECKS_OF_DIGEST: usize = 8;
 
