@@ -12,7 +12,8 @@ use bytes::Bytes;
 use darner_proto::gossip::{Member, MemberDetails};
 use darner_proto::id::HostId;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::clock::now_ms;
@@ -102,9 +103,8 @@ impl GossipHandle {
             members,
             started: Instant::now(),
             client: GossipClient::new(identity, metrics.clone()),
-            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            in_flight: JoinSet::new(),
             published,
-            inputs: gossip.inputs.clone(),
             metrics,
             shutdown: shutdown.clone(),
         };
@@ -184,9 +184,8 @@ struct GossipDriver {
     members: SwimMembers,
     started: Instant,
     client: GossipClient,
-    in_flight: Arc<Semaphore>,
+    in_flight: JoinSet<Option<GossipInput>>,
     published: watch::Sender<Vec<Arc<Member>>>,
-    inputs: mpsc::Sender<GossipInput>,
     metrics: GossipMetrics,
     shutdown: ProcessShutdown,
 }
@@ -198,6 +197,11 @@ impl GossipDriver {
             tokio::select! {
                 () = self.shutdown.draining() => break,
                 Some(input) = incoming.recv() => self.handle(input),
+                Some(outcome) = self.in_flight.join_next() => {
+                    if let Ok(Some(input)) = outcome {
+                        self.handle(input);
+                    }
+                }
                 () = until(due) => self.apply(GossipEvent::Tick { unix_ms: now_ms() }, None),
             }
         }
@@ -244,7 +248,7 @@ impl GossipDriver {
             match action {
                 GossipAction::Send { to, packet } => match &mut waiting {
                     Some((from, packets)) if to.id == **from => packets.push(packet),
-                    _ => drop(self.send(to, packet)),
+                    _ => self.send(to, packet),
                 },
                 GossipAction::Keepers(keepers) => {
                     tracing::info!(
@@ -260,44 +264,32 @@ impl GossipDriver {
         self.metrics.refused(self.members.refused());
     }
 
-    fn send(&self, to: Arc<Member>, packet: Bytes) -> Option<tokio::task::JoinHandle<()>> {
-        let permit = self.in_flight.clone().try_acquire_owned().ok()?;
-        let (client, inputs) = (self.client.clone(), self.inputs.clone());
-        Some(self.shutdown.spawn(async move {
-            let _permit = permit;
-            let input = match client.exchange(&to, packet).await {
-                Ok(answer) => GossipInput::Answered(to, answer),
-                Err(ExchangeError::Unreachable) => GossipInput::Unreachable(to),
-                Err(ExchangeError::Timeout) if !client.can_connect(&to).await => {
-                    GossipInput::Unreachable(to)
-                }
+    fn send(&mut self, to: Arc<Member>, packet: Bytes) {
+        if self.in_flight.len() >= MAX_IN_FLIGHT {
+            return;
+        }
+        let client = self.client.clone();
+        self.in_flight.spawn(async move {
+            match client.exchange(&to, packet).await {
+                Ok(answer) => Some(GossipInput::Answered(to, answer)),
+                Err(ExchangeError::Unreachable) => Some(GossipInput::Unreachable(to)),
                 Err(error) => {
                     tracing::trace!(member = %to.id, %error, "a membership packet was lost");
-                    return;
+                    None
                 }
-            };
-            // If the queue is full, the protocol notices the loss and sends again.
-            let _ = inputs.try_send(input);
-        }))
+            }
+        });
     }
 
     async fn leave(mut self) {
-        let actions = self
-            .members
-            .apply(self.started.elapsed(), GossipEvent::Leave);
-        let leave_packets: Vec<_> = actions
-            .into_iter()
-            .filter_map(|action| match action {
-                GossipAction::Send { to, packet } => self.send(to, packet),
-                GossipAction::Keepers(_) => None,
-            })
-            .collect();
-        let _ = timeout(LEAVE_TIMEOUT, async {
-            for leave_packet in leave_packets {
-                let _ = leave_packet.await;
+        self.in_flight.shutdown().await;
+        let now = self.started.elapsed();
+        for action in self.members.apply(now, GossipEvent::Leave) {
+            if let GossipAction::Send { to, packet } = action {
+                self.send(to, packet);
             }
-        })
-        .await;
+        }
+        let _ = timeout(LEAVE_TIMEOUT, self.in_flight.join_all()).await;
     }
 }
 

@@ -1,8 +1,13 @@
 //! Sends packets to other members: one request over HTTP/1.1 to the pieces listener of a member, whose
 //! response carries packets for this one. [`super::members`] checks what they say.
+//!
+//! A busy member must not get more work for being slow. So it is sent one packet at a time, and a late response keeps its
+//! connection: a new one would cost both sides a TLS handshake.
 
+use std::collections::HashMap;
 use std::error::Error as _;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,15 +20,19 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::metrics::GossipMetrics;
 use crate::identity::{Connector, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 
-/// For one packet and its response, with a new connection. Longer than a ping waits.
+/// For one packet and its response, with a new connection. A packet waits as long for earlier ones.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Extra time for the response of a member whose host accepts connections.
+const LATE_RESPONSE: Duration = Duration::from_secs(5);
 /// For a TCP connection alone.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// For a list of members.
@@ -40,6 +49,8 @@ const MAX_LISTING: usize = MAX_MEMBERS * 1024;
 #[derive(Debug, Clone)]
 pub(super) struct GossipClient {
     client: Client<Connector, Full<Bytes>>,
+    /// One permit for each address with packets in flight.
+    permits: Arc<Mutex<HashMap<String, Arc<Semaphore>>>>,
     scheme: &'static str,
     metrics: GossipMetrics,
 }
@@ -54,7 +65,7 @@ pub(super) struct GossipReply {
 /// Why there is no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
-    /// The connection is refused, or another member answers there.
+    /// The connection is refused or times out, or another member answers there.
     #[error("no member of this name listens there")]
     Unreachable,
     #[error("it does not respond in time")]
@@ -75,6 +86,7 @@ impl GossipClient {
                 .pool_max_idle_per_host(1)
                 .pool_idle_timeout(IDLE_TIMEOUT)
                 .build(identity.connector(Protocol::Http1, PeerRole::NODES)),
+            permits: Arc::default(),
             scheme: identity.scheme(),
             metrics,
         }
@@ -86,8 +98,11 @@ impl GossipClient {
         packet: Bytes,
     ) -> Result<GossipReply, ExchangeError> {
         let place = to.details.as_ref().ok_or(ExchangeError::Response)?;
+        let permits = self.permits_for(&place.address);
+        let permit = timeout(EXCHANGE_TIMEOUT, permits.acquire()).await;
+        let _permit = permit.map_err(|_| ExchangeError::Timeout)?;
         self.metrics.sent(packet.len());
-        let exchange = async {
+        let mut exchange = pin!(async {
             let response = self
                 .send_request(Method::POST, &place.address, packet)
                 .await?;
@@ -98,8 +113,14 @@ impl GossipClient {
             let body = read_body(response, MAX_REPLY).await?;
             let packets = split(body).ok_or(ExchangeError::Response)?;
             Ok(GossipReply { from, packets })
-        };
-        let answer = timeout(EXCHANGE_TIMEOUT, exchange).await;
+        });
+        let mut answer = timeout(EXCHANGE_TIMEOUT, &mut exchange).await;
+        if answer.is_err() {
+            if !can_connect(&place.address).await {
+                return Err(ExchangeError::Unreachable);
+            }
+            answer = timeout(LATE_RESPONSE, exchange).await;
+        }
         let answer = answer.unwrap_or(Err(ExchangeError::Timeout))?;
         for packet in &answer.packets {
             self.metrics.received(packet.len());
@@ -107,14 +128,11 @@ impl GossipClient {
         Ok(answer)
     }
 
-    /// Whether the host of `to` accepts a TCP connection. The kernel does so however busy the process
-    /// is.
-    pub(super) async fn can_connect(&self, to: &Member) -> bool {
-        let Some(place) = &to.details else {
-            return false;
-        };
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(&place.address)).await;
-        matches!(connected, Ok(Ok(_)))
+    fn permits_for(&self, address: &str) -> Arc<Semaphore> {
+        let mut permits = self.permits.lock();
+        permits.retain(|_, permits| Arc::strong_count(permits) > 1);
+        let entry = permits.entry(address.to_owned());
+        entry.or_insert_with(|| Arc::new(Semaphore::new(1))).clone()
     }
 
     /// The members that the member at `address` knows; itself first.
@@ -162,6 +180,12 @@ impl GossipClient {
             Err(ExchangeError::Response)
         }
     }
+}
+
+/// Whether the host accepts a TCP connection. The kernel does so however busy the process is.
+async fn can_connect(address: &str) -> bool {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Ok(_)))
 }
 
 /// Whether the connection was refused: no process listens on the port.
@@ -225,7 +249,50 @@ pub(super) fn listed(members: &[Arc<Member>]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::identity::IdentityMetrics;
+    use darner_proto::gossip::MemberDetails;
+    use darner_proto::id::Role;
     use proptest::prelude::*;
+    use tokio::sync::{mpsc, oneshot};
+
+    #[tokio::test]
+    async fn a_busy_member_gets_one_packet_at_a_time_and_its_late_response_counts() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let busy = Member {
+            id: "busy".parse().unwrap(),
+            generation: 1,
+            details: Some(MemberDetails {
+                address: listener.local_addr().unwrap().to_string(),
+                scheduler_port: 1,
+                role: Role::Mirror,
+                labels: Default::default(),
+            }),
+        };
+        let (arrived, mut requests) = mpsc::channel(3);
+        let echo = axum::Router::new().fallback(async move |packet: Bytes| {
+            let (release, released) = oneshot::channel();
+            arrived.try_send(release).unwrap();
+            let () = released.await.unwrap();
+            framed(&[packet])
+        });
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(axum::serve(listener, echo).into_future());
+        let identity = ProcessIdentity::insecure(&IdentityMetrics::default());
+        let client = GossipClient::new(&identity, GossipMetrics::default());
+        let (first, ()) = tokio::join!(client.exchange(&busy, "first".into()), async {
+            let release = requests.recv().await.unwrap();
+            for _ in 0..2 {
+                let further = client.exchange(&busy, "further".into()).await;
+                assert!(
+                    matches!(further, Err(ExchangeError::Timeout)),
+                    "{further:?}"
+                );
+            }
+            assert!(requests.is_empty());
+            release.send(()).unwrap();
+        });
+        assert_eq!(first.unwrap().packets, ["first"]);
+    }
 
     proptest! {
         #[test]

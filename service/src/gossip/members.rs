@@ -27,8 +27,8 @@
 //! choose the same keepers, because the order is the same everywhere.
 //!
 //! Up to 100 members, a suspect has 1.5 s to refute, and ten seconds more if its machine still accepts connections.
-//! Above 100, it has 6 s, and members ping every five seconds. A member that lies about others can force them to rejoin
-//! again and again.
+//! Above 100, it has 6 s, and members ping every five seconds. So does a member that sees signs of overload.
+//! A member that lies about others can force them to rejoin again and again.
 
 mod effects;
 mod packet;
@@ -52,7 +52,7 @@ pub use super::node::rank;
 use super::node::{GossipNode, PacketCodec};
 use effects::{Effects, MemberChange, ScheduledTimer, TimerKind};
 use packet::Packet;
-use timing::{SMALL_CLUSTER, config, foca, scaled_delay, suspicion_time, update_interval};
+use timing::{SMALL_CLUSTER, config, foca, suspicion_time, update_interval, with_slow_pings};
 
 /// How many members act as schedulers. Enough that several can fail at once, few enough that every
 /// member can connect to all of them.
@@ -64,7 +64,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// A process whose own timers are this late is overloaded, and does not time out other members.
 const MAX_TIMER_LAG: Duration = Duration::from_millis(250);
-/// How long it goes on considering itself overloaded.
+/// How long a sign of overload counts: a late timer, or a response from a suspect.
 const OVERLOADED: Duration = Duration::from_secs(5);
 /// Extra time for a suspect whose host accepts connections; it begins again whenever the suspect
 /// responds.
@@ -155,7 +155,7 @@ pub struct SwimMembers {
     live: Arc<AtomicU32>,
     /// When the next member on the ring was last sent a packet.
     last_heartbeat: Duration,
-    /// Until when this process considers itself overloaded, and gives suspects more time.
+    /// Until when this process assumes overload, and gives pings and suspects more time.
     overloaded_until: Duration,
     /// The suspects, by rank.
     suspicions: BTreeMap<u64, Suspicion>,
@@ -213,7 +213,7 @@ impl SwimMembers {
             }
             GossipEvent::Introduced(members) => self.add_listed(now, members, &mut effects),
             GossipEvent::Unreachable(member) => self.unreachable(now, &member, &mut effects),
-            GossipEvent::Answered(member) => self.answered(&member),
+            GossipEvent::Answered(member) => self.answered(now, &member),
             GossipEvent::Tick { unix_ms } => {
                 self.epoch = unix_ms.saturating_sub(millis(now));
                 self.tick(now, &mut effects);
@@ -292,10 +292,10 @@ impl SwimMembers {
                 TimerKind::Protocol(timer @ Timer::PeriodicGossip(_)) => {
                     self.parked_update_timer = Some(timer)
                 }
-                timer_kind => self.schedule(
-                    now + scaled_delay(self.count(), &timer_kind, after),
-                    timer_kind,
-                ),
+                _ if self.pings_slowly(now) => {
+                    self.schedule(now + with_slow_pings(&timer_kind, after), timer_kind)
+                }
+                _ => self.schedule(now + after, timer_kind),
             }
         }
         let mut out = Vec::new();
@@ -322,6 +322,12 @@ impl SwimMembers {
             }
         }
         out
+    }
+
+    /// In a large cluster, every ping takes a new connection. In a small one, a late ping makes all members contact the
+    /// suspect. On busy CPUs that work would make further pings late, and never end.
+    fn pings_slowly(&self, now: Duration) -> bool {
+        self.count() > SMALL_CLUSTER || now < self.overloaded_until
     }
 
     /// The details of a member with its address, if that is known.
@@ -576,11 +582,14 @@ impl SwimMembers {
         }
     }
 
-    fn answered(&mut self, member: &Arc<Member>) {
+    fn answered(&mut self, now: Duration, member: &Arc<Member>) {
         if self.suspicions.is_empty() {
             return;
         }
-        if let Some(suspicion) = self.suspicions.get_mut(&rank(&member.id)) {
+        if let Some(suspicion) = self.suspicions.get_mut(&rank(&member.id))
+            && !matches!(suspicion.contact, SuspectContact::Responded)
+        {
+            self.overloaded_until = now + OVERLOADED;
             suspicion.contact = SuspectContact::Responded;
         }
     }

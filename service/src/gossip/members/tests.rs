@@ -106,6 +106,53 @@ fn overloaded_members_do_not_go_down() {
 }
 
 #[test]
+fn late_responses_do_not_multiply_the_traffic() {
+    for seed in 0..3 {
+        let mut network = Network::settled(seed, 30);
+        let [idle, busy] = [0, 600].map(|delay| {
+            network.delay(Duration::from_millis(delay));
+            network.reset_traffic();
+            network.run(Duration::from_secs(30));
+            network.bytes_per_second()
+        });
+        assert!(
+            busy < 5.0 * idle,
+            "seed {seed}: {busy} against {idle} bytes/s"
+        );
+        assert!(converged(&network), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_third_of_the_members_failing_at_once_is_detected_within_forty_seconds() {
+    for exit in [MemberExit::Killed, MemberExit::Silent] {
+        for seed in 0..seeds(30) {
+            let mut network = Network::settled(seed, 30);
+            for _ in 0..10 {
+                let name = network.random_member();
+                network.end(name, exit);
+            }
+            // Mostly within seconds. But updates that are sent to dead members are lost.
+            network.until(Duration::from_secs(40), converged);
+            assert!(converged(&network), "{exit:?}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_hung_member_is_detected_within_twenty_seconds() {
+    for members in [3, 6, 30] {
+        for seed in 0..seeds(members) {
+            let mut network = Network::settled(seed, members);
+            network.stall(0, Duration::from_secs(60));
+            network.run(Duration::from_secs(20));
+            let is_listed = (1..members).any(|name| network.sees(name).contains(&0));
+            assert!(!is_listed, "{members} members, seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn failures_in_a_large_cluster_are_detected_within_twenty_seconds() {
     for (exit, seed) in [
         (MemberExit::Leaves, 1),

@@ -15,9 +15,8 @@ use crate::gossip::node::{GossipNode, PacketCodec};
 
 /// Each member pings one other this often.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// The factor for the ping interval in large clusters: every ping there takes a new connection, and the
-/// heartbeat along the ring detects failures.
-const PROBE_FACTOR_LARGE: u32 = 5;
+/// Slow pings are this much rarer, and have this much more time. The heartbeat along the ring still detects failures.
+const SLOW_PINGS: u32 = 5;
 /// After this time without an answer, other members are asked to ping. It includes making a new
 /// connection.
 const PROBE_RTT: Duration = Duration::from_millis(400);
@@ -71,11 +70,11 @@ pub(super) fn config(members: usize) -> Config {
     }
 }
 
-/// The delay of a timer in a cluster of `members`, where `foca` asks for `after`.
-pub(super) fn scaled_delay(members: usize, timer_kind: &TimerKind, after: Duration) -> Duration {
+/// The delay of a timer with slow pings, where `foca` asks for `after`.
+pub(super) fn with_slow_pings(timer_kind: &TimerKind, after: Duration) -> Duration {
     match timer_kind {
-        TimerKind::Protocol(Timer::ProbeRandomMember(_)) if members > SMALL_CLUSTER => {
-            after * PROBE_FACTOR_LARGE
+        TimerKind::Protocol(Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. }) => {
+            after * SLOW_PINGS
         }
         _ => after,
     }

@@ -56,6 +56,8 @@ pub(super) struct Network {
     queue: BTreeMap<(Duration, u64), SimulatedDelivery>,
     queued: u64,
     loss: f64,
+    /// Added to the time that each packet takes.
+    delay: Duration,
     contacts: HashMap<(u32, u32), Duration>,
     sent: u64,
     since: Duration,
@@ -107,6 +109,7 @@ impl Network {
             queue: BTreeMap::new(),
             queued: 0,
             loss: 0.0,
+            delay: Duration::ZERO,
             contacts: HashMap::new(),
             sent: 0,
             since: Duration::ZERO,
@@ -201,6 +204,10 @@ impl Network {
 
     pub(super) fn lose(&mut self, share: f64) {
         self.loss = share;
+    }
+
+    pub(super) fn delay(&mut self, time: Duration) {
+        self.delay = time;
     }
 
     /// Delivers a packet to `to` as if `from` had sent it.
@@ -373,7 +380,7 @@ impl Network {
     }
 
     fn send(&mut self, from: u32, to: u32, packet: Bytes, asker: Option<u32>) {
-        let takes = Duration::from_micros(self.random.random_range(500..2000));
+        let takes = self.delay + Duration::from_micros(self.random.random_range(500..2000));
         self.sent += packet.len() as u64;
         if asker == Some(to) {
             return self.queue(takes, SimulatedDelivery::Response(from, to, packet));
