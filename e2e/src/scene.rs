@@ -49,12 +49,28 @@ pub fn run<T>(name: &str, test: impl AsyncFnOnce(&Scene) -> Result<T>) -> T {
 /// # Panics
 /// As [`run`].
 pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) -> Result<T>) -> T {
+    run_admitted(&ScenePermit::acquire(), name, limit, test)
+}
+
+/// As [`run`], while no other scene runs. For a scene that keeps all CPUs busy.
+///
+/// # Panics
+/// As [`run`].
+pub fn run_alone<T>(name: &str, test: impl AsyncFnOnce(&Scene) -> Result<T>) -> T {
+    run_admitted(&ScenePermit::acquire_alone(), name, LIMIT, test)
+}
+
+fn run_admitted<T>(
+    _permit: &ScenePermit,
+    name: &str,
+    limit: Duration,
+    test: impl AsyncFnOnce(&Scene) -> Result<T>,
+) -> T {
     static CRYPTO: Once = Once::new();
     CRYPTO.call_once(|| {
         // Fails only if a provider is installed already.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     });
-    let _permit = ScenePermit::acquire();
     let outcome = prepare(name).and_then(|directory| {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)

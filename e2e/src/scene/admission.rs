@@ -4,24 +4,39 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 const SAMPLES: usize = 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(15);
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
+/// Held by the scene that starts next, or that runs alone.
+static QUEUE: Mutex<()> = Mutex::new(());
 
 /// Counts a scene as running until it is dropped.
-pub(super) struct ScenePermit(());
+pub(super) struct ScenePermit {
+    _queue: Option<MutexGuard<'static, ()>>,
+}
 
 impl ScenePermit {
     pub(super) fn acquire() -> Self {
-        static QUEUE: Mutex<()> = Mutex::new(());
         let _first_in_queue = QUEUE.lock();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         while RUNNING.load(Ordering::Relaxed) >= 2 * cpus && !has_idle_cpu(cpus) {}
         RUNNING.fetch_add(1, Ordering::Relaxed);
-        Self(())
+        Self { _queue: None }
+    }
+
+    /// Waits until no scene runs, and keeps all others from starting.
+    pub(super) fn acquire_alone() -> Self {
+        let queue = QUEUE.lock();
+        while RUNNING.load(Ordering::Relaxed) > 0 {
+            std::thread::sleep(SAMPLE_INTERVAL);
+        }
+        RUNNING.fetch_add(1, Ordering::Relaxed);
+        Self {
+            _queue: Some(queue),
+        }
     }
 }
 

@@ -87,7 +87,7 @@ mod timed {
 
     #[test]
     fn containerd_on_six_nodes_pulls_a_cold_image_at_once_and_on_a_seventh_without_upstream() {
-        scene::run("members_containerd", async |scene| {
+        scene::run_alone("members_containerd", async |scene| {
             let mut upstream = TestUpstream::start(scene).await?;
             let image = upstream.images.big.clone();
             let (tag, digest) = (image.reference(NAME), image.digest_reference(NAME));
@@ -124,7 +124,7 @@ mod timed {
 
     #[test]
     fn lookups_of_held_content_succeed_while_members_leave_and_die() {
-        scene::run("members_churn", async |scene| {
+        scene::run_alone("members_churn", async |scene| {
             let mut upstream = TestUpstream::start(scene).await?;
             let mut members = members::start(scene, &upstream, MEMBER_COUNT).await?;
             let held = [upstream.images.tiny.clone(), upstream.images.multi.clone()];
