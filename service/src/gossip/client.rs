@@ -29,9 +29,9 @@ use tokio::time::timeout;
 use super::metrics::GossipMetrics;
 use crate::identity::{Connector, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 
-/// For one packet and its response, with a new connection. A packet waits as long for earlier ones.
+/// For one packet and its response, with a new connection. Also the longest wait behind earlier packets.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Extra time for the response of a member whose host accepts connections.
+/// Extra time for a response, if the member's host still accepts TCP connections.
 const LATE_RESPONSE: Duration = Duration::from_secs(5);
 /// For a TCP connection alone.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);

@@ -106,7 +106,7 @@ fn overloaded_members_do_not_go_down() {
 }
 
 #[test]
-fn late_responses_do_not_multiply_the_traffic() {
+fn late_responses_cause_less_than_five_times_the_idle_traffic() {
     for seed in 0..3 {
         let mut network = Network::settled(seed, 30);
         let [idle, busy] = [0, 600].map(|delay| {
