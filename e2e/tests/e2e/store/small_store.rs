@@ -170,21 +170,25 @@ fn a_passed_layer_is_resumed_when_the_registry_cuts_connections() {
 fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
     scene::run("no_room_and_nodes_go", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let (mut cluster, small) = start(scene, &upstream, seeds(1).mirrors(1), 1).await?;
+        let (mut cluster, _) = start(scene, &upstream, seeds(1).mirrors(1), 0).await?;
+        // Without a limit, the window and the sockets' buffers can take the whole layer before the client kills a holder.
+        let settings = mirror_settings(scene, &upstream, "small")?
+            .set("store.capacity", CAPACITY)
+            .set("limits.download", "2MiB/s");
+        let small = join_with(scene, &cluster.manager, settings, "mirror", "small").await?;
         let image = &upstream.images.middle;
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(image)
             .await?;
         let sent = upstream.request_log().blob_bytes(image);
         let layer = image.largest()?;
-        let holders = format!("{}/holders/{}", small[0].url("registry")?, layer.digest);
+        let holders = format!("{}/holders/{}", small.url("registry")?, layer.digest);
         wait::until("the seed and the mirror hold it", async || {
             let body = reqwest::get(&holders).await.ok()?.text().await.ok()?;
             (body.contains("seed-1") && body.contains("mirror-1")).then_some(())
         })
         .await?;
-        let request =
-            TestClient::new(&small[0], NAME)?.request(Method::GET, &image.blob_path(layer));
+        let request = TestClient::new(&small, NAME)?.request(Method::GET, &image.blob_path(layer));
         let mut response = request.send().await?;
         let (mut hash, mut length) = (layer.digest.hasher(), 0);
         while let Some(chunk) = response.chunk().await? {
@@ -204,7 +208,7 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
             "{reread_bytes} of {}",
             layer.size
         );
-        let fetched = small[0].metrics().await?;
+        let fetched = small.metrics().await?;
         for source in ["seed", "peer"] {
             let label = format!("source=\"{source}\"");
             let bytes = fetched.sum("darner_fetched_bytes_total", &label);
