@@ -175,7 +175,9 @@ async fn run_demo(
     show(format_args!("\n{}\n", cold.comparison(args.upstream_rate)))?;
     let ratio = cold.ratio() + again.ratio();
     if ratio > MAX_RATIO {
-        bail!("upstream had to send the image {ratio:.2} times; that is a fault of Darner's");
+        bail!(
+            "the registry sent the image {ratio:.2} times instead of once; if this machine's CPUs are busy, try again when they are idle, and otherwise report a bug"
+        );
     }
     say(format_args!(
         "To watch such a rollout in the console: darner demo --keep"
