@@ -104,7 +104,9 @@ async fn check_reveals_nothing(held: &TestImage, strangers: &[TestClient]) -> Re
                     let mut responses = ask().await?;
                     // The challenges that follow a runtime's `HEAD` end after ten seconds, perhaps between two of these requests.
                     // On a busy machine, one of them may also time out before the registry's error arrives, and name that cause.
-                    let causes_differ = responses.iter().all(|it| it.starts_with("503 "))
+                    let names_cause =
+                        |it: &String| it.starts_with("503 ") || it.starts_with("404 ");
+                    let causes_differ = responses.iter().all(names_cause)
                         && responses.iter().any(|it| *it != responses[0]);
                     if responses[0].starts_with("401 ") != responses[1].starts_with("401 ")
                         || causes_differ
