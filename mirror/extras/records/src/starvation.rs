@@ -51,9 +51,12 @@ impl CpuStarvation {
         let starved: u64 = self.recent.iter().map(|interval| interval.length).sum();
         let running: u64 = self.recent.iter().map(|interval| interval.running).sum();
         (starved >= DEGRADED_AFTER).then(|| {
-let cores = running as f64 / starved as f64;
-format!("the process is starved of CPU time, which slows pulls: it got {cores:.1} cores when it needed more; raise its CPU request, and any CPU limit")
-})
+            let cores = running as f64 / starved as f64;
+            format!(
+                "the process is starved of CPU time, which slows pulls: it got {cores:.1} cores when it needed \
+                 more; raise its CPU request or the CPUWeight of its systemd slice, and any CPU limit"
+            )
+        })
     }
 }
 
