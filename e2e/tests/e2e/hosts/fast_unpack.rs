@@ -239,6 +239,8 @@ fn a_pull_goes_on_when_the_process_is_stuck_killed_or_missing() {
                     .map(|()| upstream.throttle(None))
             })?;
             check(record, 0, reason)?;
+            let counted = node.mirror.pulls().await?.items[0].bytes.total();
+            ensure!(counted == slow.bytes(), "the pull counts {counted} bytes");
             node.wait_until_degraded(reason).await?;
             check(node.pull(&image(&content, &[name])).await?, 0, reason)?;
             ensure!(

@@ -81,8 +81,14 @@ impl TrackedLayer {
         }
     }
 
-    /// Returns the bytes that the response adds.
-    pub(super) fn add(&mut self, now: u64, request: &RequestSummary, read: &LayerRead) -> u64 {
+    /// Returns the bytes that the response adds. With `counts_once`, the record does not grow beyond the layer's size.
+    pub(super) fn add(
+        &mut self,
+        now: u64,
+        request: &RequestSummary,
+        read: &LayerRead,
+        counts_once: bool,
+    ) -> u64 {
         let mut added = read.sent;
         self.is_cut = read.sent < read.wanted;
         if let Some(start) = read.rest_from {
@@ -97,7 +103,12 @@ impl TrackedLayer {
             }
         }
         self.time = self.time.start.min(request.began_at)..now;
-        self.sent += added;
+        let missing = self.size.saturating_sub(self.sent);
+        self.sent += if counts_once {
+            added.min(missing)
+        } else {
+            added
+        };
         self.sources = read.sources;
         self.waits += request.waits.times;
         added

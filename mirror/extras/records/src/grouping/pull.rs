@@ -143,7 +143,9 @@ impl TrackedPull {
                 lists(digest),
                 is_resolving && self.manifests.is_empty() && (!self.has_ended || is_not_mirrored),
             ),
-            PullTarget::Blob(digest) if whole.any(|layer| layer.digest == *digest) => {
+            PullTarget::Blob(digest)
+                if !self.has_given_up_unpacking() && whole.any(|layer| layer.digest == *digest) =>
+            {
                 (false, !self.has_ended)
             }
             // A client that has the image's manifest does not ask for it.
@@ -229,8 +231,11 @@ impl TrackedPull {
                 .push((request.target.clone(), problem, detail));
             self.problems.truncate(MAX_PROBLEMS);
         }
-        let read = request.layer.as_ref();
-        read.map_or(0, |read| self.layer(request, read).add(now, request, read))
+        let (read, counts_once) = (request.layer.as_ref(), self.has_given_up_unpacking());
+        read.map_or(0, |read| {
+            self.layer(request, read)
+                .add(now, request, read, counts_once)
+        })
     }
 
     pub(super) fn begin_unpack(&mut self) {
@@ -318,6 +323,13 @@ impl TrackedPull {
             None if self.image().is_some_and(has_all) => 0,
             _ => QUIET,
         }
+    }
+
+    /// containerd then requests layers that were already sent. A direct pull reads them once, so the repeat is no saving.
+    fn has_given_up_unpacking(&self) -> bool {
+        self.fast_unpack
+            .as_ref()
+            .is_some_and(|unpack| !unpack.reason.is_empty())
     }
 
     fn tag(&self) -> Option<&Tag> {

@@ -174,6 +174,47 @@ fn a_continued_pull_keeps_its_id_and_counts_only_new_bytes() {
 }
 
 #[test]
+fn layers_that_fast_unpacking_abandons_count_once() {
+    for (abandoned, pause) in [(40, 0), (40, 5), (SIZE, 0), (SIZE, 5)] {
+        let mut node = GroupingFixture::default();
+        node.manifest(tag("v1"), 1, &[10, 11]);
+        let pull = node.grouping.pulls[0].id();
+        node.grouping.begin_unpack(pull);
+        node.layer(10);
+        let mut last = node.open_range(11, 0, abandoned);
+        last.layer.as_mut().unwrap().may_overlap = false;
+        let outcome = FastUnpack {
+            layers: 0,
+            duration_ms: 1,
+            reason: "the node is busy".to_owned(),
+        };
+        node.grouping.end_unpack(node.now, pull, outcome);
+        node.end(&last);
+
+        node.now += pause * SECOND;
+        let earlier = node.grouping.end_quiet_pulls(node.now);
+        node.layer(10);
+        node.layer(11);
+        let [ended] = node.ended_after(2);
+        let served: u64 = earlier
+            .iter()
+            .chain([&ended])
+            .map(|it| it.served.seed)
+            .sum();
+        assert_eq!((served, ended.record.bytes.seed), (2 * SIZE, 2 * SIZE));
+        assert_eq!(
+            (ended.record.id, ended.record.outcome),
+            (pull, PullOutcome::Complete)
+        );
+
+        node.manifest(tag("v1"), 1, &[10, 11]);
+        node.layer(10);
+        let [next] = node.ended_after(2);
+        assert_eq!(next.served.seed, SIZE);
+    }
+}
+
+#[test]
 fn parallel_requests_share_the_time() {
     let mut node = GroupingFixture::default();
     let [mut short, mut long] = [1, 2].map(|layer| node.open_range(layer, 0, SIZE));
