@@ -185,7 +185,8 @@ impl DownloadFollower {
             self.changes.mark_unchanged();
             match self.next(range.clone()) {
                 NextReadable::Written(_, from) => return Ok(from),
-                NextReadable::Stored(_) => return Ok(ServedFrom::Store),
+                // A small blob can be stored before its client's task wakes up, which is no cache hit.
+                NextReadable::Stored(_) => return Ok(self.shared.view().from[piece as usize]),
                 NextReadable::NotYet { moving: true, .. } if !timer_pending => {
                     return Ok(ServedFrom::Upstream);
                 }

@@ -1,6 +1,7 @@
-//! When downloads start.
+//! How downloads start and end.
 
 use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::StoreOptions;
 use darner_mirror_swarm::{InventoryCallbacks, Schedulers};
 use darner_mock::host;
@@ -143,4 +144,21 @@ async fn a_read_ends_after_the_arrival_of_pieces_that_another_transfer_has_writt
     let mut events = std::iter::from_fn(|| inbox.events.try_recv().ok());
     assert!(events.any(|event| matches!(event, DownloadEvent::ReadPiece { .. })));
     assert!(events.any(|event| matches!(event, DownloadEvent::ReadEnded { .. })));
+}
+
+#[tokio::test]
+async fn a_download_that_ends_before_its_client_reads_is_no_cache_hit() {
+    let directory = tempfile::tempdir().unwrap();
+    let downloads = downloads(directory.path());
+    let (store, digest) = (&downloads.parts().store, Digest::sha256(b"x"));
+    let shared = Arc::new(SharedDownload::new(
+        digest,
+        store.begin(&digest, 1).await.unwrap(),
+    ));
+    let mut follower = DownloadFollower::new(shared.clone(), mpsc::channel(1).0, 1);
+    shared.note_source(0..1, ServedFrom::Upstream);
+    store.put(&digest, "x".into()).await.unwrap();
+    shared.change(|view| view.phase = SharedDownloadPhase::Stored(store.get(&digest).unwrap()));
+    let source = follower.first_source(0..1, Instant::now().into()).await;
+    assert_eq!(source.unwrap(), ServedFrom::Upstream);
 }

@@ -153,7 +153,8 @@ fn verify_reports_where_each_blob_came_from_and_keeps_nothing() {
     scene::run("command_verify", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let image = &upstream.images.small;
+        // A third layer could be prefetched, and would then come from the store.
+        let image = &upstream.images.tiny;
         let temporary = scene.make_directory("temporary")?;
         let verify = async || -> Result<serde_json::Value> {
             let mut command = darner::command()?;
@@ -178,11 +179,12 @@ fn verify_reports_where_each_blob_came_from_and_keeps_nothing() {
         );
         let bytes = upstream.request_log().blob_bytes(image);
         ensure!(bytes == image.bytes(), "upstream sent {bytes}");
-        let warm = verify().await?;
-        ensure!(
-            sources(&warm).iter().all(|from| from == r#"["store"]"#),
-            "{warm}"
-        );
+        // A blob is stored a moment after its last byte was sent.
+        let warm = wait::until("all blobs come from the store", async || {
+            let is_warm = |report: &_| sources(report).iter().all(|from| from == r#"["store"]"#);
+            verify().await.ok().filter(is_warm)
+        })
+        .await?;
         let blobs = warm["blobs"].as_array().context("blobs")?;
         ensure!(blobs.len() == image.blobs.len(), "{warm}");
         ensure!(blobs.iter().all(|blob| blob["held_here"] == true), "{warm}");
