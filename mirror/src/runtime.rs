@@ -67,6 +67,8 @@ pub(crate) struct RuntimeContent {
     origins: RuntimeBlobOrigins,
     retention: LayerRetention,
     has_scanned: bool,
+    /// Whether files have come or gone since the stores were told which images the runtime has.
+    has_changed: bool,
     /// The repositories of the runtime's images that their registries refuse to anonymous clients.
     not_public: Arc<Mutex<HashSet<Repository>>>,
     /// Starts a scan early, because a registry has said whether an image is public.
@@ -120,6 +122,7 @@ impl RuntimeContent {
             origins,
             retention: LayerRetention::default(),
             has_scanned: false,
+            has_changed: false,
             not_public: Arc::default(),
             confirmed: Arc::default(),
             max_open: usize::try_from(max_open).unwrap_or(usize::MAX),
@@ -139,9 +142,7 @@ impl RuntimeContent {
             let scan = tokio::task::spawn_blocking(move || {
                 let outcome = self.scan(Instant::now());
                 holdings.set_runtime(match outcome {
-                    Ok(()) | Err(RuntimeFolderError::TooMany(_)) => {
-                        self.inventory.list(&self.folder.blobs(), &self.files)
-                    }
+                    Ok(()) | Err(RuntimeFolderError::TooMany(_)) => self.list_images(),
                     Err(_) => RuntimeImages::default(),
                 });
                 (self, outcome)
@@ -171,6 +172,17 @@ impl RuntimeContent {
                 () = shutdown.draining() => return,
             }
         }
+    }
+
+    /// Also has the stores evict the content of these images last. Blocks.
+    fn list_images(&mut self) -> RuntimeImages {
+        let images = self.inventory.list(&self.folder.blobs(), &self.files);
+        if std::mem::take(&mut self.has_changed) {
+            let contents = self.inventory.contents();
+            self.stores()
+                .for_each(|store| store.set_in_use(contents.clone()));
+        }
+        images
     }
 
     /// Returns when the runtime has the file of a blob that was passed through. A runtime that discards layers removes it soon.
@@ -256,6 +268,7 @@ impl RuntimeContent {
         let is_removed =
             |digest: &Digest, file: &mut RuntimeFile| listed.get(digest) != Some(&file.inode);
         let removed: Vec<_> = self.files.extract_if(is_removed).collect();
+        self.has_changed |= !removed.is_empty() || self.files.len() != listed.len();
         for (digest, file) in removed {
             self.retention.removed(&file, now);
             for store in self.stores() {

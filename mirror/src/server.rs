@@ -74,6 +74,7 @@ pub use check::{start_faults, start_warnings};
 pub struct MirrorServer {
     listeners: Vec<HttpListener>,
     runtime_requests: RuntimeRequests,
+    content: ContentService,
     downloads: Downloads,
     pulls: PullRecorder,
     leases: mpsc::Receiver<(HostId, Lease)>,
@@ -248,6 +249,7 @@ impl MirrorServer {
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
         health.add_check("cpu", pulls.watch_cpu());
         health.add_check("upstreams", parts.upstreams.watch_connections());
+        health.add_check("registry_storage", parts.upstreams.watch_downloads());
         if settings.manager.address.is_none() {
             health.add_check("registry_reads", parts.upstreams.watch_reads());
         }
@@ -333,6 +335,7 @@ impl MirrorServer {
                 node.resolver,
                 &node.content,
             ),
+            content: node.content.clone(),
             preheat: Preheater::new(
                 node.content,
                 node.files,
@@ -369,6 +372,7 @@ impl MirrorServer {
     pub fn serve(self) {
         let Self {
             listeners,
+            content,
             downloads,
             pulls,
             leases,
@@ -404,6 +408,7 @@ impl MirrorServer {
         shutdown.spawn(pulls.run(shutdown.clone()));
         shutdown.spawn(rules.follow(shutdown.clone()));
         shutdown.spawn(repair.run(shutdown.clone()));
+        shutdown.spawn(content.renew_names(shutdown.clone()));
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
         let holdings = held_images_reporter.holdings();
         shutdown.spawn(held_images_reporter.report_changes(shutdown.clone()));

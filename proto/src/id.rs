@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::digest::Digest;
 use crate::invalid::Invalid;
-use crate::name::Repository;
+use crate::name::{Repository, Tag};
 use crate::wire;
 
 /// A task is the transfer of one content. Its id is the content's digest, so the same layer in two
@@ -119,6 +119,11 @@ impl fmt::Display for Role {
 /// hashed here, so the keys never collide.
 pub fn repository_key(repository: &Repository) -> Digest {
     Digest::sha256(format!("darner repository record\0{repository}").as_bytes())
+}
+
+/// The key under which nodes announce that they know what a tag resolves to.
+pub fn tag_key(repository: &Repository, tag: &Tag) -> Digest {
+    Digest::sha256(format!("darner tag record\0{repository}:{tag}").as_bytes())
 }
 
 impl From<Role> for wire::Role {

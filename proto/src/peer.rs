@@ -147,6 +147,28 @@ pub struct ResolveRequest {
     pub mode: ResolveMode,
     /// How long the registry told the sender to back off.
     pub backoff: Duration,
+    /// The receiver's share of the requests that a client may cause upstream. With 0 it joins a look-up that is under way.
+    pub attempts: Option<u8>,
+}
+
+impl ResolveRequest {
+    pub fn new(repository: &Repository, target: &ResolveTarget, mode: ResolveMode) -> Self {
+        Self {
+            repository: repository.clone(),
+            target: target.clone(),
+            mode,
+            backoff: Duration::ZERO,
+            attempts: None,
+        }
+    }
+}
+
+/// The image that a node holds under a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HeldDigest {
+    pub digest: Digest,
+    /// Milliseconds since the registry named it for a pull.
+    pub age_ms: u64,
 }
 
 /// How the receiver of a [`ResolveRequest`] finds the answer.
@@ -162,6 +184,8 @@ pub enum ResolveMode {
     Learn,
     /// By a new look-up, because upstream has withdrawn what the sender held.
     Recheck,
+    /// By checking that the name and the sender's image still exist. Versions up to 0.4.0 take it for `Held`.
+    Renew(HeldDigest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -237,7 +261,36 @@ pub enum FailureCause {
     Other,
 }
 
+/// The failures of a registry during which the cluster serves the public images that it holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RegistryOutage {
+    /// No connection, a timeout, a server error, or a gateway without a route.
+    Down,
+    Limiting,
+    RefusingEveryone,
+}
+
 impl FailureCause {
+    /// A gateway answers 404 for every path. Any other 404 is an answer, and no failure.
+    pub const NO_ROUTE: Self = Self::Status(404);
+
+    /// `None` if the registry answers, however oddly, or has not been asked.
+    pub fn outage(self) -> Option<RegistryOutage> {
+        match self {
+            Self::Unreachable | Self::TimedOut | Self::Status(404 | 408 | 500..) => {
+                Some(RegistryOutage::Down)
+            }
+            Self::RateLimited => Some(RegistryOutage::Limiting),
+            Self::RefusesAll => Some(RegistryOutage::RefusingEveryone),
+            Self::Status(_)
+            | Self::Pending
+            | Self::TooLarge
+            | Self::InvalidResponse
+            | Self::NotContacted
+            | Self::Other => None,
+        }
+    }
+
     pub fn with_detail(self, detail: impl Into<String>) -> LookupFailure {
         LookupFailure {
             cause: self,
@@ -270,10 +323,14 @@ pub struct Resolved {
     pub size: u64,
     /// Milliseconds since the registry said so.
     pub age_ms: u64,
+    /// Milliseconds since a renewal found that the name and the digest still exist.
+    pub renewed_age_ms: Option<u64>,
     /// Milliseconds for which the repository still counts as public.
     pub public_ms: u64,
     /// Served after it expired, because upstream cannot be reached.
     pub stale: bool,
+    /// Why upstream has not confirmed it. Versions up to 0.4.0 do not tell.
+    pub outage: Option<FailureCause>,
     /// False for a sender of an earlier version, which caches tags although no operator has asked for it.
     pub fresh_by_default: bool,
     /// The registry has answered without a challenge, so it tells every runtime the same.
@@ -401,6 +458,10 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             }
             ResolveTarget::Blob(digest) => Wire::Blob(digest.to_wire().into()),
         };
+        let held = match request.mode {
+            ResolveMode::Renew(held) => Some(held),
+            _ => None,
+        };
         Self {
             repository: Some((&request.repository).into()),
             reference: Some(reference),
@@ -408,6 +469,11 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             removed: matches!(request.mode, ResolveMode::Removed | ResolveMode::Recheck),
             learn: matches!(request.mode, ResolveMode::Learn | ResolveMode::Recheck),
             quiet_ms: millis(request.backoff),
+            attempts: request.attempts.map(u32::from),
+            held_digest: held
+                .map(|it| it.digest.to_wire().into())
+                .unwrap_or_default(),
+            held_age_ms: held.map_or(0, |it| it.age_ms),
         }
     }
 }
@@ -436,9 +502,55 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
                 (true, true, true) => ResolveMode::Recheck,
                 (true, false, true) => ResolveMode::Learn,
                 (true, true, false) => ResolveMode::Removed,
-                (true, false, false) => ResolveMode::Held,
+                (true, false, false) if request.held_digest.is_empty() => ResolveMode::Held,
+                (true, false, false) => ResolveMode::Renew(HeldDigest {
+                    digest: Digest::from_wire(&request.held_digest)?,
+                    age_ms: request.held_age_ms,
+                }),
             },
+            attempts: request
+                .attempts
+                .map(|it| u8::try_from(it).unwrap_or(u8::MAX)),
             backoff: capped_backoff(request.quiet_ms),
+        })
+    }
+}
+
+impl wire::ResolveReply {
+    fn with_failure(self, cause: FailureCause) -> Self {
+        use wire::FailureCause as Wire;
+        let (named, status) = match cause {
+            FailureCause::Pending | FailureCause::Other => (Wire::Unspecified, 0),
+            FailureCause::Unreachable => (Wire::Unreachable, 0),
+            FailureCause::TimedOut => (Wire::TimedOut, 0),
+            FailureCause::RateLimited => (Wire::RateLimited, 0),
+            FailureCause::Status(status) => (Wire::Status, status),
+            FailureCause::TooLarge => (Wire::TooLarge, 0),
+            FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
+            FailureCause::RefusesAll => (Wire::RefusesAll, 0),
+            FailureCause::NotContacted => (Wire::NotContacted, 0),
+        };
+        Self {
+            pending: cause == FailureCause::Pending,
+            cause: named.into(),
+            status: status.into(),
+            ..self
+        }
+    }
+
+    fn failure(&self) -> Option<FailureCause> {
+        use wire::FailureCause as Wire;
+        Some(match self.cause() {
+            _ if self.pending => FailureCause::Pending,
+            Wire::Unspecified => return None,
+            Wire::Unreachable => FailureCause::Unreachable,
+            Wire::TimedOut => FailureCause::TimedOut,
+            Wire::RateLimited => FailureCause::RateLimited,
+            Wire::Status => FailureCause::Status(u16::try_from(self.status).ok()?),
+            Wire::TooLarge => FailureCause::TooLarge,
+            Wire::InvalidResponse => FailureCause::InvalidResponse,
+            Wire::RefusesAll => FailureCause::RefusesAll,
+            Wire::NotContacted => FailureCause::NotContacted,
         })
     }
 }
@@ -460,7 +572,9 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 stale: found.stale,
                 fresh_by_default: found.fresh_by_default,
                 unchallenged: found.unchallenged,
+                renewed_age_ms: found.renewed_age_ms,
                 ..outcome(wire::ResolveOutcome::Found)
+                    .with_failure(found.outage.unwrap_or(FailureCause::Other))
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
             ResolveReply::TargetRefused => Self {
@@ -472,32 +586,15 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 failure,
                 backoff,
                 withdrawal,
-            } => {
-                use wire::FailureCause as Wire;
-                let (cause, status) = match failure.cause {
-                    FailureCause::Pending | FailureCause::Other => (Wire::Unspecified, 0),
-                    FailureCause::Unreachable => (Wire::Unreachable, 0),
-                    FailureCause::TimedOut => (Wire::TimedOut, 0),
-                    FailureCause::RateLimited => (Wire::RateLimited, 0),
-                    FailureCause::Status(status) => (Wire::Status, status),
-                    FailureCause::TooLarge => (Wire::TooLarge, 0),
-                    FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
-                    FailureCause::RefusesAll => (Wire::RefusesAll, 0),
-                    FailureCause::NotContacted => (Wire::NotContacted, 0),
-                };
-                Self {
-                    pending: failure.cause == FailureCause::Pending,
-                    cause: cause.into(),
-                    status: status.into(),
-                    detail: failure.detail.clone(),
-                    quiet_ms: millis(*backoff),
-                    withdrawal: withdrawal.map(|withdrawal| wire::Withdrawal {
-                        whole_repository: withdrawal.whole_repository,
-                        age_ms: withdrawal.age_ms,
-                    }),
-                    ..outcome(wire::ResolveOutcome::Unavailable)
-                }
-            }
+            } => Self {
+                detail: failure.detail.clone(),
+                quiet_ms: millis(*backoff),
+                withdrawal: withdrawal.map(|withdrawal| wire::Withdrawal {
+                    whole_repository: withdrawal.whole_repository,
+                    age_ms: withdrawal.age_ms,
+                }),
+                ..outcome(wire::ResolveOutcome::Unavailable).with_failure(failure.cause)
+            },
         }
     }
 }
@@ -521,6 +618,8 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
                 }
                 Ok(Self::Found(Resolved {
                     digest,
+                    outage: reply.failure(),
+                    renewed_age_ms: reply.renewed_age_ms,
                     media_type: reply.media_type,
                     size: reply.size,
                     age_ms: reply.age_ms,
@@ -537,20 +636,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             }),
             wire::ResolveOutcome::NotFound => Ok(Self::NotFound),
             wire::ResolveOutcome::Unavailable => {
-                use wire::FailureCause as Wire;
-                let cause = match reply.cause() {
-                    _ if reply.pending => FailureCause::Pending,
-                    Wire::Unspecified => FailureCause::Other,
-                    Wire::Unreachable => FailureCause::Unreachable,
-                    Wire::TimedOut => FailureCause::TimedOut,
-                    Wire::RateLimited => FailureCause::RateLimited,
-                    Wire::Status => u16::try_from(reply.status)
-                        .map_or(FailureCause::Other, FailureCause::Status),
-                    Wire::TooLarge => FailureCause::TooLarge,
-                    Wire::InvalidResponse => FailureCause::InvalidResponse,
-                    Wire::RefusesAll => FailureCause::RefusesAll,
-                    Wire::NotContacted => FailureCause::NotContacted,
-                };
+                let cause = reply.failure().unwrap_or(FailureCause::Other);
                 Ok(Self::Unavailable {
                     failure: cause.with_detail(reply.detail),
                     backoff: capped_backoff(reply.quiet_ms),

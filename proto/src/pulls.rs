@@ -148,6 +148,9 @@ pub struct PullRecord {
     pub problem: Option<PullProblem>,
     /// The error, or the limit that the pull waited for; may be empty.
     pub detail: String,
+    /// Why the name got its answer, such as `stale_registry_down`. Missing from nodes up to 0.4.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub resolution: String,
     /// Number of requests.
     pub requests: u64,
     /// Bytes of layers, by source.

@@ -102,8 +102,11 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         target: ResolveTarget::Blob(digest),
         mode: ResolveMode::Held,
         backoff: Duration::from_secs(1),
+        attempts: None,
     };
     let found = ResolveReply::Found(Resolved {
+        outage: Some(darner_proto::peer::FailureCause::Status(503)),
+        renewed_age_ms: Some(7),
         digest,
         media_type: "a/b".to_owned(),
         size: 1,

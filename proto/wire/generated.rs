@@ -2448,6 +2448,17 @@ pub struct ResolveRequest {
     /// receiver looks it up again even if its own record is fresh.
     #[prost(bool, tag = "8")]
     pub learn: bool,
+    /// How many requests the receiver may send to a failing registry for this one. With 0 it joins a
+    /// look-up that is under way.
+    #[prost(uint32, optional, tag = "9")]
+    pub attempts: ::core::option::Option<u32>,
+    /// With held_only: the sender holds this manifest under the name, and the receiver checks that
+    /// both still exist before it answers. For a name that is a digest, the reply has no content.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub held_digest: ::prost::bytes::Bytes,
+    /// With held_digest: the time since the registry named that digest for a pull.
+    #[prost(uint64, tag = "11")]
+    pub held_age_ms: u64,
     #[prost(oneof = "resolve_request::Reference", tags = "2, 3, 4")]
     pub reference: ::core::option::Option<resolve_request::Reference>,
 }
@@ -2496,7 +2507,7 @@ pub struct ResolveReply {
     /// With UNAVAILABLE: upstream has not answered yet. Retry the same request.
     #[prost(bool, tag = "12")]
     pub pending: bool,
-    /// With UNAVAILABLE and not pending.
+    /// With UNAVAILABLE and not pending, and with a stale answer.
     #[prost(enumeration = "FailureCause", tag = "13")]
     pub cause: i32,
     /// With UNAVAILABLE: upstream's last answer was a refusal, so older records must not be served. With
@@ -2511,6 +2522,9 @@ pub struct ResolveReply {
     /// and get the same answer. Earlier versions do not tell.
     #[prost(bool, tag = "16")]
     pub unchallenged: bool,
+    /// With FOUND: the time since a renewal found that the name and the digest still exist.
+    #[prost(uint64, optional, tag = "17")]
+    pub renewed_age_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Withdrawal {
@@ -3681,6 +3695,8 @@ pub struct PullRecord {
     pub layers_left_off: u64,
     #[prost(message, optional, tag = "19")]
     pub fast_unpack: ::core::option::Option<FastUnpack>,
+    #[prost(string, tag = "20")]
+    pub resolution: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FastUnpack {

@@ -241,6 +241,7 @@ fn print_pull(pull: &WithJson<PullView>) {
         ("DIGEST", cells::optional(&pull.record.digest)),
         ("NODE", pull.node.clone()),
         ("CLIENT", pull.record.client.clone()),
+        ("REASON", pull.record.resolution.clone()),
         ("STARTED", cells::time(pull.record.started_ms)),
         ("WAITED FOR", waits.collect::<Vec<_>>().join(", ")),
         ("FROM", sources.collect::<Vec<_>>().join(", ")),

@@ -157,6 +157,7 @@ impl<'a> Stranger<'a> {
                         target: ResolveTarget::Manifest(reference.clone()),
                         mode,
                         backoff: Duration::ZERO,
+                        attempts: None,
                     };
                     let request = wire::ResolveRequest::from(&request).encode_to_vec();
                     let resolve = self.http.post(format!("{pieces}{PATH_PREFIX}/resolve"));

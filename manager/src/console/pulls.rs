@@ -211,6 +211,7 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
                 div { dt { "Started" } dd { (text::exact_time(record.started_ms)) } }
                 div { dt { "Outcome" } dd { (badge(tone(record.outcome), record.outcome.as_str())) } }
                 @if !record.client.is_empty() { div { dt { "Client" } dd { (record.client) } } }
+                @if !record.resolution.is_empty() { div { dt { "Reason" } dd { (record.resolution) } } }
                 @if let Some(digest) = record.digest { div { dt { "Digest" } dd { code { (digest) } } } }
                 div { dt { "Id in the node's log" } dd { code { (record.id) } } }
             }

@@ -52,6 +52,7 @@ pub(crate) fn record(id: u64, repository: &str) -> PullRecord {
         layers: (0..8).map(layer).collect(),
         layers_left_off: 0,
         fast_unpack: None,
+        resolution: String::new(),
     }
 }
 

@@ -90,17 +90,18 @@ impl FailedNames {
     ) -> Option<ResolveError> {
         let failed = self.by_repository.get(repository).await?;
         let is_blob = matches!(target, ResolveTarget::Blob(_));
-        let applies = match (&failed.error, upstream.responded_at()) {
+        let status = upstream.status(None);
+        let applies = match (&failed.error, status.responded_at) {
             // A registry that refuses connections may be restarting, and another attempt costs nothing.
             (ResolveError::Unavailable(failure), Some(at)) => {
                 is_blob
                     && at <= failed.at
-                    && (failure.cause != FailureCause::Unreachable || upstream.is_cut_off())
+                    && (failure.cause != FailureCause::Unreachable || status.is_cut_off())
             }
             // The registry has never answered. A manifest may begin a new pull, so it is refused only if it would wait too.
             (ResolveError::Unavailable(failure), None) => {
                 is_blob
-                    || upstream.is_cut_off()
+                    || status.is_cut_off()
                     || matches!(
                         failure.cause,
                         FailureCause::Pending | FailureCause::TimedOut

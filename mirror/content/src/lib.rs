@@ -13,6 +13,7 @@
 //! | [`open`] | read ranges of content for a client |
 //! | [`proofs`] | let held content pass as public only if the registry has sent it |
 //! | [`protection`] | keep pods from displacing the records of what other clients use |
+//! | [`renewals`] | keep the names of held images ready for an outage |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | [`holders`] | list the nodes that hold a blob |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
@@ -33,7 +34,9 @@ pub mod prefetch;
 mod private;
 pub mod proofs;
 mod protection;
+mod reason;
 mod referrers;
+mod renewals;
 pub mod repair;
 mod resolution;
 mod resolve;
@@ -56,7 +59,7 @@ use darner_mirror_resolve::access::checker::AccessRequest;
 use darner_mirror_resolve::access::logins::ClientLogins;
 use darner_mirror_resolve::access::renewal::WaitingLogin;
 use darner_mirror_resolve::blocked::Blocklist;
-use darner_mirror_resolve::names::Resolver;
+use darner_mirror_resolve::names::{MAX_MANIFEST, Resolver};
 use darner_mirror_store::{ContentStore, StoreError, StoredContent};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
@@ -71,6 +74,7 @@ pub use image_source::ImageSource;
 pub use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub use private::PrivateContent;
+pub use reason::ResolutionReason;
 use resolve::DecisionMetrics;
 pub use resolve::{Caller, CallerKind, ResolveError};
 
@@ -79,7 +83,7 @@ pub use darner_mirror_download::waits::Bottleneck;
 pub use darner_mirror_download::{ClientKind, PartRequest, PartedFetches};
 pub use darner_mirror_resolve::access::logins::ClientLogin;
 pub use darner_mirror_resolve::access::{RandomKeyError, is_basic};
-pub use darner_mirror_resolve::names::{MAX_STALE_AGE, is_down};
+pub use darner_mirror_resolve::names::MAX_STALE_AGE;
 pub use darner_mirror_resolve::served_from::{ManifestBytes, ServedFrom};
 
 /// How long a repository is remembered as private, for clients that send credentials or would follow a challenge.
@@ -374,6 +378,23 @@ impl ContentService {
             "private content is described only if there is a store for it"
         );
         private.filter(|_| content.is_private)
+    }
+
+    fn private_size_of(&self, digest: &Digest) -> Option<u64> {
+        self.0
+            .private
+            .as_ref()?
+            .downloads
+            .parts()
+            .store
+            .size_of(digest)
+    }
+
+    /// A manifest in the public store. Reading it does not count as a use.
+    async fn read_held_manifest(&self, digest: &Digest) -> Option<Bytes> {
+        let held = self.0.public.parts().store.get_without_use(digest);
+        let held = held.filter(|it| it.size() <= MAX_MANIFEST)?;
+        held.read(0..held.size()).await.ok()
     }
 
     /// Whether the public store has the same blob, as it has the base layers of many private images.

@@ -1,7 +1,7 @@
 //! A registry may answer, and redirect its layers to a storage host that no node can reach. Each download would then try seeds and
 //! mirrors in turn. So after one such failure, layers that no node holds are refused at once.
 
-use darner_mirror_upstream::Upstream;
+use darner_mirror_upstream::{MissingHost, Upstream};
 
 use crate::{ContentService, Descriptor};
 
@@ -10,7 +10,7 @@ impl ContentService {
     /// a way to the storage.
     pub(crate) async fn lacks_storage_for(&self, upstream: &Upstream, blob: &Descriptor) -> bool {
         let parts = self.0.public.parts();
-        if !upstream.lacks_storage()
+        if upstream.status(None).missing_host != Some(MissingHost::Storage)
             || self.is_stored(blob)
             || !parts.swarm.find(&blob.digest).await.is_empty()
         {

@@ -11,7 +11,7 @@ use darner_proto::name::{Reference, Repository};
 use darner_proto::pulls::{PullId, PullKind, PullProblem};
 use prometheus_client::metrics::counter::Counter;
 
-use crate::Descriptor;
+use crate::{Descriptor, ResolutionReason};
 
 pub trait PullObserver: Debug + Send + Sync {
     /// The request first waits for the registry, which decides about names and access.
@@ -39,6 +39,9 @@ pub trait ObservedRequest: Debug + Send + Sync {
 
     /// Notes a manifest or blob that the client may read.
     fn resolved(&self, content: &Descriptor);
+
+    /// Notes why the request has got its answer.
+    fn explain(&self, reason: ResolutionReason);
 
     /// Begins to wait for `ranges` of a layer.
     fn read(&self, layer: &Descriptor, ranges: &[Range<u64>]);

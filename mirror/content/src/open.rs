@@ -24,6 +24,7 @@ use darner_mirror_download::{
 use darner_mirror_resolve::access::checker::{AccessRequest, OwnAnswer};
 use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::FileSpan;
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
@@ -228,9 +229,17 @@ impl ContentService {
             .resolver
             .upstreams()
             .get(&request.repository.registry);
-        let is_cut_off = || upstream.as_ref().is_some_and(|it| it.is_cut_off());
+        let is_cut_off = || {
+            upstream
+                .as_ref()
+                .is_some_and(|it| it.status(None).is_cut_off())
+        };
         loop {
-            match private.checker.ask(request.clone()).await {
+            match private
+                .checker
+                .ask(request.clone(), &RequestBudget::until(give_up_at))
+                .await
+            {
                 OwnAnswer::Granted(granted) if granted.known.link.size == blob.size => break,
                 OwnAnswer::Outage(cause)
                     if (matches!(cause, FailureCause::TimedOut | FailureCause::RateLimited)

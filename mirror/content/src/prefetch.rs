@@ -15,6 +15,7 @@ use bytes::Bytes;
 use darner_mirror_download::ClientKind;
 use darner_mirror_exchange::SMALL_CONTENT;
 use darner_mirror_resolve::names::links;
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
@@ -194,7 +195,7 @@ impl Prefetcher {
         let caller = if blob.is_private() || caller.kind == CallerKind::PublicOnly {
             caller
         } else {
-            Caller::anonymous(caller.deadline)
+            Caller::anonymous(caller.budget.deadline())
         };
         let prefetch = ImagePrefetch {
             content: self.content.clone(),
@@ -238,7 +239,7 @@ impl ImagePrefetch {
 
     async fn resolve(&self, (digest, size): Layer) -> Option<Descriptor> {
         let caller = Caller {
-            deadline: (Instant::now() + MANIFEST_LIFETIME).into(),
+            budget: RequestBudget::until((Instant::now() + MANIFEST_LIFETIME).into()),
             ..self.caller.clone()
         };
         let target = ResolveTarget::Blob(digest);

@@ -2,8 +2,8 @@
 //! request. A manifest, a `HEAD` and containerd's labels can name any digest, so they prove nothing.
 //!
 //! The usual proof is the download itself, whose [provenance](darner_mirror_download::provenance) names the registry.
-//! Each part of a response is checked against that, wherever its bytes are from. For other bytes, the node asks the holders
-//! for their proof, and then the registry for an [excerpt](excerpts):
+//! Each part of a response is checked against that, wherever its bytes are from. For other bytes, the node asks the holders,
+//! the repository's owners and the nodes that know it for their proof, and then the registry for an [excerpt](excerpts):
 //!
 //! | content | the registry must send |
 //! |---|---|
@@ -15,6 +15,7 @@
 //! Then they need the proof while the registry answers.
 
 pub mod excerpts;
+pub(crate) mod listed;
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -24,12 +25,12 @@ use std::time::Duration;
 
 use darner_mirror_download::ClientKind;
 use darner_mirror_download::provenance::Provenance;
-use darner_mirror_resolve::names::links;
 use darner_mirror_resolve::senders::{is_manifest_proved, stated_senders};
 use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::Senders;
-use darner_mirror_upstream::Access;
+use darner_mirror_upstream::{Access, RequestBudget};
 use darner_proto::digest::Digest;
+use darner_proto::id::repository_key;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
@@ -54,6 +55,7 @@ const MAX_HOLDERS_ASKED: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct ProofState {
     excerpts: ExcerptCache,
+    visited: listed::VisitedManifests,
     /// The blobs of the runtime's images that are not known to be public.
     private_in_runtime: Mutex<HashSet<Digest>>,
 }
@@ -165,12 +167,12 @@ impl ContentService {
     /// Proves a public manifest. A blob is proved when it is read.
     pub(crate) async fn demand_proof(
         &self,
-        resolved: Result<Descriptor, ResolveError>,
+        mut content: Descriptor,
         target: &ResolveTarget,
         caller: CallerKind,
-        deadline: Instant,
+        budget: &RequestBudget,
     ) -> Result<Descriptor, ResolveError> {
-        let (mut content, store) = (resolved?, &self.0.public.parts().store);
+        let store = &self.0.public.parts().store;
         if let Some(demand) = &mut content.proof {
             demand.is_for_pod = caller == CallerKind::PublicOnly;
             demand.is_stale |= content.freshness == Freshness::Removed;
@@ -184,8 +186,8 @@ impl ContentService {
             && !is_manifest_proved(store, repository, &content.digest)
         {
             let proof = timeout_at(
-                deadline,
-                self.prove_manifest(repository, reference, &content.digest),
+                budget.deadline(),
+                self.prove_manifest(repository, reference, &content.digest, budget),
             );
             let proof = proof
                 .map(|proved| proved.unwrap_or(Err(ProofFailure::Unavailable)))
@@ -251,24 +253,6 @@ impl ContentService {
         proved.is_ok()
     }
 
-    /// Proves the stored layers of a public manifest, for a later outage. A runtime does not request the layers that it has.
-    pub(crate) async fn prove_listed(&self, manifest: &Descriptor) {
-        let store = &self.0.public.parts().store;
-        for (digest, link) in links(&manifest.manifest_bytes()) {
-            if !link.manifest
-                && !store.senders(&digest).is_presumed()
-                && store.size_of(&digest) == Some(link.size)
-                && let Ok(blob) = self.listed_blob(manifest, digest, link.size)
-                && self.lacks_proof(&blob)
-                && Box::pin(self.prove_blob(&blob, &store.senders(&digest)))
-                    .await
-                    .is_err()
-            {
-                return;
-            }
-        }
-    }
-
     pub fn set_private_in_runtime(&self, blobs: HashSet<Digest>) {
         *self.0.proofs.private_in_runtime.lock() = blobs;
     }
@@ -315,13 +299,15 @@ impl ContentService {
         repository: &Repository,
         reference: &Reference,
         digest: &Digest,
+        budget: &RequestBudget,
     ) -> Result<(), ProofFailure> {
         let parts = self.0.public.parts();
         if !self.is_proved_at_holders(repository, digest).await {
             let upstream = parts
                 .upstreams
                 .get(&repository.registry)
-                .ok_or(ProofFailure::Unavailable)?;
+                .ok_or(ProofFailure::Unavailable)?
+                .within(budget);
             let sent = upstream
                 .manifest(&repository.name, reference, Access::Anonymous)
                 .await?;
@@ -384,7 +370,7 @@ impl ContentService {
                 .resolver
                 .upstreams()
                 .get(&name.registry)
-                .is_some_and(|upstream| upstream.is_silent(Some(&name.name)))
+                .is_some_and(|upstream| upstream.status(Some(&name.name)).is_silent)
         });
         let wait = if is_silent {
             PRESUMED_WAIT_IN_OUTAGE
@@ -395,21 +381,26 @@ impl ContentService {
     }
 
     fn is_confidential(&self, digest: &Digest) -> bool {
-        self.0.public.parts().store.listed(digest).is_some()
-            || self
-                .0
-                .private
-                .as_ref()
-                .is_some_and(|private| private.downloads.parts().store.size_of(digest).is_some())
+        self.is_imported_or_private(digest)
             || self.0.proofs.private_in_runtime.lock().contains(digest)
+    }
+
+    /// Whether the content is imported, or in the store for private content.
+    pub fn is_imported_or_private(&self, digest: &Digest) -> bool {
+        self.0.public.parts().store.listed(digest).is_some()
+            || self.private_size_of(digest).is_some()
     }
 
     async fn is_proved_at_holders(&self, repository: &Repository, digest: &Digest) -> bool {
         let parts = self.0.public.parts();
         let search = async {
-            let mut holders = parts.swarm.find(digest).await;
-            holders.retain(|host| host.id != parts.swarm.me().id);
-            holders.truncate(MAX_HOLDERS_ASKED);
+            let key = repository_key(repository);
+            let (of_content, of_records) =
+                tokio::join!(parts.swarm.find(digest), parts.swarm.find(&key));
+            let mut asked = HashSet::from([parts.swarm.me().id.clone()]);
+            let holders = [of_content, self.owners_of(repository), of_records].into_iter();
+            let holders = holders.flat_map(|hosts| hosts.into_iter().take(MAX_HOLDERS_ASKED));
+            let holders = Vec::from_iter(holders.filter(|host| asked.insert(host.id.clone())));
             let mut answers: FuturesUnordered<_> = holders
                 .iter()
                 .map(|host| parts.peers.senders(host, digest))

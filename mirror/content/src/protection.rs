@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_resolve::names::{MAX_MANIFEST, digest_of, links};
+use darner_mirror_resolve::names::{digest_of, links};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use crate::proofs::listed::ProofOccasion;
 use crate::{CallerKind, ContentService, Descriptor};
 
 const MAX_REMEMBERED: u64 = 10_000;
@@ -72,21 +73,20 @@ impl ContentService {
         }
         Box::pin(self.0.used_names.recent.insert(key, ())).await;
         self.protect_in_cluster(repository, target);
-        if let Some(manifest) = confirmed.cloned() {
-            let service = self.clone();
-            self.in_background(async move { service.prove_listed(&manifest).await });
+        if let Some(manifest) = confirmed.map(|it| it.digest) {
+            let (service, repository) = (self.clone(), repository.clone());
+            self.in_background(async move {
+                service
+                    .prove_listed(&repository, manifest, ProofOccasion::Pull)
+                    .await
+            });
         }
     }
 
     /// Calls [`ContentService::protect`] here and at the owners, in the background.
     pub fn protect_in_cluster(&self, repository: &Repository, target: &ResolveTarget) {
         let service = self.clone();
-        let name = ResolveRequest {
-            repository: repository.clone(),
-            target: target.clone(),
-            mode: ResolveMode::Held,
-            backoff: Duration::ZERO,
-        };
+        let name = ResolveRequest::new(repository, target, ResolveMode::Held);
         self.in_background(async move {
             service.protect_everywhere(&name).await;
             // The look-up of a preheated tag, or its copy to the second owner, may have been under way.
@@ -103,24 +103,53 @@ impl ContentService {
         }
         sleep(REPLICATION_TIME).await;
         let (parts, mut owners) = (self.0.public.parts(), self.owners_of(&name.repository));
+        if owners.iter().any(|owner| owner.id == parts.swarm.me().id) {
+            self.keep_proofs(&name.repository, &name.target);
+        }
         owners.retain(|owner| owner.id != parts.swarm.me().id);
         join_all(owners.iter().map(|owner| parts.peers.protect(owner, name))).await;
     }
 
-    /// Protects this node's records of a name, of its manifest, and of what that lists. Returns whether there are any.
-    pub async fn protect(&self, repository: &Repository, target: &ResolveTarget) -> bool {
-        let store = &self.0.public.parts().store;
-        let digest = match target {
+    /// Another node reports that a client has used a manifest, or that such a manifest lists a blob.
+    pub async fn protect_for_peer(&self, repository: &Repository, target: &ResolveTarget) {
+        self.protect(repository, target).await;
+        self.keep_proofs(repository, target);
+    }
+
+    /// Has the cluster keep the proofs for a name, in the background.
+    pub(crate) fn keep_proofs(&self, repository: &Repository, target: &ResolveTarget) {
+        let Some(digest) = self.recorded_digest(repository, target) else {
+            return;
+        };
+        let (service, repository) = (self.clone(), repository.clone());
+        let is_blob = matches!(target, ResolveTarget::Blob(_));
+        self.in_background(async move {
+            if is_blob {
+                service.prove_stored(&repository, digest).await;
+            } else {
+                service
+                    .prove_listed(&repository, digest, ProofOccasion::Upkeep)
+                    .await;
+            }
+        });
+    }
+
+    fn recorded_digest(&self, repository: &Repository, target: &ResolveTarget) -> Option<Digest> {
+        match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                store.tag(repository, tag).map(|record| record.digest)
+                Some(self.0.public.parts().store.tag(repository, tag)?.digest)
             }
             _ => digest_of(target).copied(),
-        };
-        let mut targets = vec![target.clone()];
+        }
+    }
+
+    /// Protects this node's records of a name, of its manifest, and of what that lists. Returns whether there are any.
+    async fn protect(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        let (store, mut targets) = (&self.0.public.parts().store, vec![target.clone()]);
+        let digest = self.recorded_digest(repository, target);
         targets.extend(digest.map(|digest| target.by_digest(digest)));
-        let manifest = digest.and_then(|digest| store.get_without_use(&digest));
-        if let Some(manifest) = manifest.filter(|it| it.size() <= MAX_MANIFEST)
-            && let Ok(bytes) = manifest.read(0..manifest.size()).await
+        if let (Some(digest), ResolveTarget::Manifest(_)) = (digest, target)
+            && let Some(bytes) = self.read_held_manifest(&digest).await
         {
             targets.extend(
                 links(&bytes)

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use darner_mirror_resolve::names::Asker;
-use darner_mirror_upstream::referrers_tag;
+use darner_mirror_upstream::{RequestBudget, referrers_tag};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::media_type::OCI_INDEX;
@@ -59,7 +59,8 @@ impl ContentService {
         else {
             return false;
         };
-        let lookup = resolver.look_up_now(repository, &list, Asker::ClientWithOwnRequest);
+        let budget = RequestBudget::until(deadline);
+        let lookup = resolver.look_up_now(repository, &list, Asker::ClientWithOwnRequest, &budget);
         let has_ended = timeout_at(deadline, lookup).await.is_ok();
         self.protect_in_cluster(repository, &list);
         has_ended

@@ -1,5 +1,6 @@
 //! Decides which answer of the registry a request gets: the one for anonymous clients, which the cluster shares, or the one
-//! to the client's own request. [`Resolution::run`] is the whole sequence.
+//! to the client's own request. [`Resolution::run`] is the whole sequence, and ends with a
+//! [reason](ResolutionReason).
 //!
 //! While the registry answers, a client gets what the registry gives that client. So the anonymous answer stands for a
 //! client only in these cases:
@@ -39,7 +40,8 @@
 //!
 //! Only silence, 5xx, 429 and invalid responses are outages, and only for the request that has met them. Private content then
 //! needs an earlier grant. A client with a login gets a tag's public image only if this node's anonymous requests fail too, and
-//! never if the registry has shown credentials another digest under that name. A refused or slow login is no outage.
+//! never if the registry has shown credentials another digest under that name. A refused or slow login is no outage,
+//! unless the registry treats anonymous clients the same.
 //!
 //! A challenge is repeated from memory for up to an hour. If the repository turns public in that time, a runtime still sends its
 //! account, and so shares that account's outages. Checking for that would double the requests to a failing registry.
@@ -52,7 +54,7 @@ use std::time::Duration;
 use darner_mirror_resolve::access::checker::{AccessRequest, GrantedContent, OwnAnswer};
 use darner_mirror_resolve::access::is_basic;
 use darner_mirror_resolve::names::{LookupAnswer, PublicContent, RefusalKind};
-use darner_mirror_upstream::{LoginFailure, UpstreamRefusal, Watched};
+use darner_mirror_upstream::{LoginFailure, RequestBudget, UpstreamRefusal, Watched};
 use darner_proto::digest::Digest;
 use darner_proto::oci::manifest_digest;
 use darner_proto::peer::FailureCause;
@@ -62,7 +64,7 @@ use http::StatusCode;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::ResolveError;
+use crate::{ResolutionReason, ResolveError};
 
 /// After this wait for the client's own request, the anonymous ones begin beside it. So both can be overdue within the client's time.
 const ANONYMOUS_AFTER: Duration = Duration::from_millis(1500);
@@ -100,6 +102,8 @@ pub(crate) struct ResolutionFacts {
     /// The client may be unable to reach the mirror's token service, and has no login for it.
     pub(crate) avoids_challenges: bool,
     pub(crate) keeps_removed: bool,
+    /// The registry as a whole gives this node no response.
+    pub(crate) is_registry_silent: bool,
     pub(crate) has_public_record: bool,
     pub(crate) is_cached_tag: bool,
     /// Anonymous clients were refused the repository a moment ago.
@@ -118,8 +122,8 @@ pub(crate) trait AnswerSources: Sync {
         facts: &ResolutionFacts,
         purpose: LookupPurpose,
     ) -> BoxFuture<'_, SharedAnswer>;
-    /// The client's own request. It reports when it is overdue.
-    fn ask(&self) -> BoxFuture<'_, OwnReply>;
+    /// The client's own request. It reports to `budget` when it is overdue.
+    fn ask(&self, budget: RequestBudget) -> BoxFuture<'_, OwnReply>;
     /// What an earlier grant gives the client.
     fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>>;
     /// Whether the token service fails an anonymous client now.
@@ -174,8 +178,11 @@ pub(crate) enum Resolved {
     Failed(ResolveError),
 }
 
+pub(crate) type Decision = (Resolved, ResolutionReason);
+
 pub(crate) struct Resolution<'a> {
     facts: ResolutionFacts,
+    budget: &'a RequestBudget,
     sources: &'a dyn AnswerSources,
     shared: OnceCell<SharedAnswer>,
     fails_anonymously: OnceCell<bool>,
@@ -184,9 +191,14 @@ pub(crate) struct Resolution<'a> {
 }
 
 impl<'a> Resolution<'a> {
-    pub(crate) fn new(facts: ResolutionFacts, sources: &'a dyn AnswerSources) -> Self {
+    pub(crate) fn new(
+        facts: ResolutionFacts,
+        sources: &'a dyn AnswerSources,
+        budget: &'a RequestBudget,
+    ) -> Self {
         Self {
             facts,
+            budget,
             sources,
             shared: OnceCell::new(),
             fails_anonymously: OnceCell::new(),
@@ -194,7 +206,7 @@ impl<'a> Resolution<'a> {
         }
     }
 
-    pub(crate) async fn run(&self) -> Resolved {
+    pub(crate) async fn run(&self) -> Decision {
         if self.facts.view == ClientView::Anonymous || self.looks_up_first() {
             let shared = self.shared(LookupPurpose::InPlaceOfOwn).await;
             if self.stands_for_client(shared) {
@@ -211,16 +223,22 @@ impl<'a> Resolution<'a> {
         }
     }
 
-    async fn by_own_request(&self) -> Resolved {
+    async fn by_own_request(&self) -> Decision {
         let slow_at = Instant::now() + timeouts::SLOW_REGISTRY;
         let held = async {
             if let Some(held) = self.held_in_outage().await {
                 return Some(ControlFlow::Break(held));
             }
             sleep_until(slow_at).await;
-            self.sources.unchecked_blob().await.map(ControlFlow::Break)
+            let unchecked = self.sources.unchecked_blob().await?;
+            Some(ControlFlow::Break((
+                unchecked,
+                ResolutionReason::CheckPending,
+            )))
         };
-        let own = Watched::new(async { ControlFlow::Continue(self.sources.ask().await) });
+        let own = Watched::new(self.budget, |budget| async {
+            ControlFlow::Continue(self.sources.ask(budget).await)
+        });
         let reply = match own.or_substitute(held).await {
             ControlFlow::Continue(reply) => reply,
             ControlFlow::Break(held) => return held,
@@ -228,11 +246,15 @@ impl<'a> Resolution<'a> {
         let is_runtime = self.facts.view == ClientView::BeforeChallenge;
         match reply {
             OwnReply::NoCredentials(error) => self.without_credentials(error).await,
-            OwnReply::KnownChallenge(challenge) => self.challenge(challenge).await,
+            OwnReply::KnownChallenge(challenge) => {
+                self.challenge(challenge, ResolutionReason::ChallengeRemembered)
+                    .await
+            }
             OwnReply::Answer(OwnAnswer::Refused(refusal))
                 if is_runtime && refusal.demands_token() =>
             {
-                self.challenge(refusal).await
+                self.challenge(refusal, ResolutionReason::ChallengeOfRegistry)
+                    .await
             }
             OwnReply::Answer(OwnAnswer::Refused(refusal))
                 if is_runtime && self.cannot_follow(&refusal) =>
@@ -246,28 +268,34 @@ impl<'a> Resolution<'a> {
                 self.without_credentials(None).await
             }
             OwnReply::Answer(OwnAnswer::Granted(granted)) => self.granted(granted).await,
-            OwnReply::Answer(OwnAnswer::Undescribed) => Resolved::Failed(ResolveError::Undescribed),
+            OwnReply::Answer(OwnAnswer::Undescribed) => (
+                Resolved::Failed(ResolveError::Undescribed),
+                ResolutionReason::Undescribed,
+            ),
             OwnReply::LoginFailed(LoginFailure::Refused(status)) => {
-                Resolved::Failed(ResolveError::Refused(UpstreamRefusal::of_status(status)))
+                let refusal = ResolveError::Refused(UpstreamRefusal::of_status(status));
+                let refused = (Resolved::Failed(refusal), ResolutionReason::LoginRefused);
+                self.public_while_refusing_everyone().unwrap_or(refused)
             }
             // Neither a slow login nor a wait in this node's queue shows an outage.
             OwnReply::LoginFailed(
                 LoginFailure::Slow | LoginFailure::Registry(FailureCause::Pending),
             )
-            | OwnReply::Answer(OwnAnswer::Outage(FailureCause::Pending)) => {
-                self.unanswered(FailureCause::TimedOut)
-            }
+            | OwnReply::Answer(OwnAnswer::Outage(FailureCause::Pending)) => (
+                self.unanswered(FailureCause::TimedOut),
+                ResolutionReason::LoginOrQueueSlow,
+            ),
             OwnReply::Answer(OwnAnswer::Outage(cause))
             | OwnReply::LoginFailed(
                 LoginFailure::Registry(cause) | LoginFailure::TokenService(cause),
             ) => self
                 .held_in_outage()
                 .await
-                .unwrap_or_else(|| self.unanswered(cause)),
+                .unwrap_or_else(|| (self.unanswered(cause), ResolutionReason::OwnRequestFailed)),
         }
     }
 
-    async fn granted(&self, granted: Box<GrantedContent>) -> Resolved {
+    async fn granted(&self, granted: Box<GrantedContent>) -> Decision {
         self.has_verdict.store(true, Ordering::Relaxed);
         let facts = &self.facts;
         let may_be_public = facts.has_public_record
@@ -281,16 +309,17 @@ impl<'a> Resolution<'a> {
             ]
             .contains(&granted.known.digest)
         {
-            return Resolved::Public(PublicContent {
+            let confirmed = PublicContent {
                 stale: false,
                 ..found.clone()
-            });
+            };
+            return (Resolved::Public(confirmed), ResolutionReason::GrantedPublic);
         }
-        Resolved::Private(granted)
+        (Resolved::Private(granted), ResolutionReason::GrantedPrivate)
     }
 
     /// The refusal may be for anonymous clients too. The look-up then keeps the public record from being served.
-    async fn refused(&self, refusal: UpstreamRefusal) -> Resolved {
+    async fn refused(&self, refusal: UpstreamRefusal) -> Decision {
         self.has_verdict.store(true, Ordering::Relaxed);
         let may_be_kept = self.facts.keeps_removed && refusal.is_not_found();
         if self.shared.initialized() || self.facts.has_public_record || may_be_kept {
@@ -309,11 +338,28 @@ impl<'a> Resolution<'a> {
                 _ => {}
             }
         }
-        Resolved::Failed(ResolveError::Refused(refusal))
+        let is_about_access = matches!(refusal.status.as_u16(), 401 | 403);
+        let public = self
+            .public_while_refusing_everyone()
+            .filter(|_| is_about_access);
+        public.unwrap_or((
+            Resolved::Failed(ResolveError::Refused(refusal)),
+            ResolutionReason::OwnRequestRefused,
+        ))
+    }
+
+    /// The refusal of this client says nothing if the look-up has found that the registry refuses everyone.
+    fn public_while_refusing_everyone(&self) -> Option<Decision> {
+        match &self.shared.get()?.answer {
+            LookupAnswer::Found(found) if found.outage == Some(FailureCause::RefusesAll) => {
+                self.usable_in_outage(found)
+            }
+            _ => None,
+        }
     }
 
     /// A runtime that goes to the registry's token service would meet an outage there, where the mirror cannot help.
-    async fn challenge(&self, challenge: UpstreamRefusal) -> Resolved {
+    async fn challenge(&self, challenge: UpstreamRefusal, reason: ResolutionReason) -> Decision {
         let may_be_held = self.may_be_public()
             && self
                 .shared
@@ -322,40 +368,48 @@ impl<'a> Resolution<'a> {
         if !self.facts.issues_tokens
             && may_be_held
             && self.sources.token_service_fails().await
-            && let Some(public) = self.public_in_outage().await
+            && let Some((public, _)) = self.public_in_outage().await
         {
-            return public;
+            return (public, ResolutionReason::TokenServiceFails);
         }
-        Resolved::Failed(ResolveError::Refused(challenge))
+        (Resolved::Failed(ResolveError::Refused(challenge)), reason)
     }
 
     /// The owner has just needed a token, so this node need not ask the registry for its challenge.
-    fn challenge_like_owner(&self, shared: &SharedAnswer) -> Option<Resolved> {
+    fn challenge_like_owner(&self, shared: &SharedAnswer) -> Option<Decision> {
         let challenge = ResolveError::Refused(UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED));
         (self.facts.view == ClientView::BeforeChallenge
             && self.facts.issues_tokens
             && shared.needed_token)
-            .then_some(Resolved::Failed(challenge))
+            .then_some((
+                Resolved::Failed(challenge),
+                ResolutionReason::ChallengeOfOwner,
+            ))
     }
 
     /// The anonymous view. `error` says why there is no other, and takes the place of a refusal.
-    async fn without_credentials(&self, error: Option<ResolveError>) -> Resolved {
+    async fn without_credentials(&self, error: Option<ResolveError>) -> Decision {
         self.has_verdict.store(true, Ordering::Relaxed);
         match (
             self.anonymous_view(self.shared(LookupPurpose::BesideOwn).await),
             error,
         ) {
-            (Resolved::Failed(ResolveError::NotPublic), Some(error)) => Resolved::Failed(error),
-            (resolved, _) => resolved,
+            ((Resolved::Failed(ResolveError::NotPublic), reason), Some(error)) => {
+                (Resolved::Failed(error), reason)
+            }
+            (decision, _) => decision,
         }
     }
 
     /// What the client gets while the registry gives it no answer.
-    async fn held_in_outage(&self) -> Option<Resolved> {
+    async fn held_in_outage(&self) -> Option<Decision> {
         if self.facts.view == ClientView::Credentials
             && let Some(granted) = self.sources.grant().await
         {
-            return Some(Resolved::PrivateInOutage(granted));
+            return Some((
+                Resolved::PrivateInOutage(granted),
+                ResolutionReason::EarlierGrant,
+            ));
         }
         if !self.may_be_public() || !self.may_take_public_answer().await {
             return None;
@@ -374,19 +428,29 @@ impl<'a> Resolution<'a> {
             || *self.fails_anonymously.get_or_init(fails).await
     }
 
-    async fn public_in_outage(&self) -> Option<Resolved> {
+    async fn public_in_outage(&self) -> Option<Decision> {
         let shared = self.shared(LookupPurpose::BesideOwn).await;
         let LookupAnswer::Found(found) = &shared.answer else {
             return None;
         };
+        self.challenge_like_owner(shared)
+            .or_else(|| self.usable_in_outage(found))
+    }
+
+    fn usable_in_outage(&self, found: &PublicContent) -> Option<Decision> {
         let is_usable = !(self.has_meant_another(found)
             || self.facts.view == ClientView::Operator && found.stale);
-        self.challenge_like_owner(shared)
-            .or_else(|| is_usable.then(|| Resolved::Public(found.clone())))
+        let reason = match ResolutionReason::of_public(found) {
+            ResolutionReason::Public => ResolutionReason::PublicInPlaceOfOwn,
+            stale => stale,
+        };
+        is_usable.then(|| (Resolved::Public(found.clone()), reason))
     }
 
     async fn prepare_for_outage(&self) -> Infallible {
-        sleep(ANONYMOUS_AFTER).await;
+        if !self.facts.is_registry_silent {
+            sleep(ANONYMOUS_AFTER).await;
+        }
         if self.may_be_public() && !self.has_verdict.load(Ordering::Relaxed) {
             tokio::join!(
                 self.may_take_public_answer(),
@@ -486,9 +550,15 @@ impl<'a> Resolution<'a> {
         }
     }
 
-    fn anonymous_view(&self, shared: &SharedAnswer) -> Resolved {
+    fn anonymous_view(&self, shared: &SharedAnswer) -> Decision {
         let is_operator = self.facts.view == ClientView::Operator;
-        Resolved::Failed(match &shared.answer {
+        let reason = match &shared.answer {
+            LookupAnswer::Found(found) => ResolutionReason::of_public(found),
+            LookupAnswer::Removed(_) => ResolutionReason::KeptAfterRemoval,
+            LookupAnswer::Refused(_) => ResolutionReason::AnonymousRefused,
+            LookupAnswer::Unavailable(failure) => ResolutionReason::NotHeld(failure.cause.outage()),
+        };
+        let error = match &shared.answer {
             LookupAnswer::Found(found)
                 if found.stale && is_operator && self.facts.resolves_name =>
             {
@@ -497,11 +567,11 @@ impl<'a> Resolution<'a> {
                         .with_detail("cannot resolve the tag: upstream is unavailable"),
                 )
             }
-            LookupAnswer::Found(found) => return Resolved::Public(found.clone()),
+            LookupAnswer::Found(found) => return (Resolved::Public(found.clone()), reason),
             LookupAnswer::Removed(_) if is_operator && self.facts.resolves_name => {
                 ResolveError::NotFound
             }
-            LookupAnswer::Removed(last) => return Resolved::Removed(last.clone()),
+            LookupAnswer::Removed(last) => return (Resolved::Removed(last.clone()), reason),
             LookupAnswer::Refused(refusal) => match (&refusal.response, refusal.kind) {
                 (Some(response), _)
                     if !(is_operator && response.status == StatusCode::FORBIDDEN) =>
@@ -512,7 +582,8 @@ impl<'a> Resolution<'a> {
                 (_, RefusalKind::Target | RefusalKind::Repository) => ResolveError::NotPublic,
             },
             LookupAnswer::Unavailable(failure) => ResolveError::Unavailable(failure.clone()),
-        })
+        };
+        (Resolved::Failed(error), reason)
     }
 
     fn has_account(&self) -> bool {

@@ -10,11 +10,12 @@ use darner_mirror_resolve::access::checker::{GrantedContent, OwnAnswer};
 use darner_mirror_resolve::access::logins::ClientLogin;
 use darner_mirror_resolve::names::{LookupAnswer, PublicContent, digest_of};
 use darner_mirror_resolve::served_from::ManifestBytes;
-use darner_mirror_upstream::{UpstreamRefusal, present_name};
+use darner_mirror_upstream::{RequestBudget, RequestedObject, UpstreamRefusal, present_name};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::metrics::MetricsRegistry;
+use futures_util::FutureExt as _;
 use http::{HeaderMap, StatusCode, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -24,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::blocks::refuse_resolved;
 use crate::resolution::Resolved;
 use crate::resolve_call::ResolveCall;
-use crate::{ContentService, Descriptor, Freshness};
+use crate::{ContentService, Descriptor, Freshness, ResolutionReason};
 
 /// No client waits for the operator's requests, so registries get more time.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,8 +47,7 @@ pub struct Caller {
     pub avoids_challenges: bool,
     /// Whether it may use a password: its connection cannot be read by other machines.
     pub may_send_passwords: bool,
-    /// The time by which there must be an answer.
-    pub deadline: Instant,
+    pub budget: RequestBudget,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl Caller {
             issues_tokens: false,
             avoids_challenges: false,
             may_send_passwords: false,
-            deadline,
+            budget: RequestBudget::until(deadline),
         }
     }
 
@@ -136,26 +136,60 @@ impl ContentService {
         target: &ResolveTarget,
         caller: Caller,
     ) -> Result<Descriptor, ResolveError> {
+        self.resolve_explained(repository, target, caller).await.0
+    }
+
+    /// Like [`ContentService::resolve`], with the reason for the answer.
+    pub async fn resolve_explained(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        caller: Caller,
+    ) -> (Result<Descriptor, ResolveError>, ResolutionReason) {
+        let (kind, is_head, mut why) = (caller.kind, caller.is_head, ResolutionReason::NotMirrored);
+        let has_login = caller.login.as_ref().map(|it| it.account().is_some());
+        let resolved = self
+            .resolve_name(repository, target, caller, &mut why)
+            .boxed()
+            .await;
+        if matches!(resolved, Err(ResolveError::Blocked)) {
+            why = ResolutionReason::Blocked;
+        }
+        let object = RequestedObject::from(target);
+        tracing::debug!(source = %repository, %object, is_head, client = ?kind, has_login, served = resolved.is_ok(), reason = why.as_str(), "resolved a request");
+        (resolved, why)
+    }
+
+    /// Each step that decides the answer sets `why`.
+    async fn resolve_name(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        caller: Caller,
+        why: &mut ResolutionReason,
+    ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
         if caller.kind == CallerKind::PublicOnly {
-            return Box::pin(self.resolve_upstream(repository, target, caller)).await;
+            return Box::pin(self.resolve_upstream(repository, target, caller, why)).await;
         }
-        let (name, deadline) = ((repository, target), caller.deadline);
+        let (name, deadline) = ((repository, target), caller.budget.deadline());
         if let Some(imported) = self.0.imports.find(repository, target) {
+            *why = ResolutionReason::Imported;
             let imported = imported?;
             return match Box::pin(self.describe_imported(name, &imported, deadline)).await {
                 Err(ResolveError::Unavailable(_)) => {
                     let by_digest = target.by_digest(imported.digest);
-                    Box::pin(self.resolve_upstream(repository, &by_digest, caller)).await
+                    Box::pin(self.resolve_upstream(repository, &by_digest, caller, why)).await
                 }
                 described => described,
             };
         }
-        let resolved = self.resolve_upstream(repository, target, caller).await;
+        let resolved = self.resolve_upstream(repository, target, caller, why).await;
         // A node that has just started may have got the list of imports meanwhile.
         if let Err(ResolveError::Unavailable(_)) = resolved
             && let Some(imported) = self.0.imports.find(repository, target)
         {
+            *why = ResolutionReason::Imported;
             return Box::pin(self.describe_imported(name, &imported?, deadline)).await;
         }
         resolved
@@ -166,13 +200,19 @@ impl ContentService {
         repository: &Repository,
         target: &ResolveTarget,
         caller: Caller,
+        why: &mut ResolutionReason,
     ) -> Result<Descriptor, ResolveError> {
         let call = ResolveCall::new(self, (repository, target), caller, false)?;
         let must_log_in =
             call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
-        let (kind, deadline) = (call.kind, call.caller.deadline);
-        let resolved = self.resolve_opened(call).await;
-        let resolved = self.demand_proof(resolved, target, kind, deadline).await;
+        let (kind, budget) = (call.kind, call.caller.budget.clone());
+        let resolved = match self.resolve_opened(call, why).await {
+            Ok(content) => {
+                let proved = self.demand_proof(content, target, kind, &budget).await;
+                proved.inspect_err(|_| *why = ResolutionReason::Unproved)
+            }
+            failed => failed,
+        };
         self.record_use((repository, target), kind, resolved.as_ref().ok())
             .await;
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
@@ -203,18 +243,23 @@ impl ContentService {
             return self.resolve(repository, target, caller).await;
         }
         self.refuse_blocked(repository, target)?;
-        self.resolve_opened(ResolveCall::new(self, (repository, target), caller, true)?)
+        let call = ResolveCall::new(self, (repository, target), caller, true)?;
+        self.resolve_opened(call, &mut ResolutionReason::NotMirrored)
             .await
     }
 
     /// In an open repository the operator's credentials come first. A client's own still count where those fail.
-    async fn resolve_opened(&self, mut call: ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
+    async fn resolve_opened(
+        &self,
+        mut call: ResolveCall<'_>,
+        why: &mut ResolutionReason,
+    ) -> Result<Descriptor, ResolveError> {
         let own_kind = call.kind;
         if !matches!(own_kind, CallerKind::Operator | CallerKind::PublicOnly)
             && call.upstream.opens(&call.repository.name)
         {
             call.kind = CallerKind::OfOpenRepository;
-            match Box::pin(self.describe(&call)).await {
+            match Box::pin(self.describe(&call, why)).await {
                 Err(ResolveError::Blocked) => return Err(ResolveError::Blocked),
                 Err(error)
                     if own_kind == CallerKind::WithCredentials || error.is_about_credentials() =>
@@ -224,12 +269,17 @@ impl ContentService {
                 resolved => return resolved,
             }
         }
-        self.describe(&call).await
+        self.describe(&call, why).await
     }
 
-    async fn describe(&self, call: &ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
+    async fn describe(
+        &self,
+        call: &ResolveCall<'_>,
+        why: &mut ResolutionReason,
+    ) -> Result<Descriptor, ResolveError> {
         let (repository, target) = (call.repository, call.target);
-        let resolved = call.run().await;
+        let (resolved, reason) = call.run().await;
+        *why = reason;
         if call.kind != CallerKind::Operator {
             self.0.decisions.count(&resolved);
         }
@@ -276,6 +326,7 @@ impl ContentService {
             && reads_public_blob
             && self.lacks_storage_for(&call.upstream, &content).await
         {
+            *why = ResolutionReason::StorageUnreachable;
             return Err(ResolveError::Unavailable(FailureCause::Unreachable.into()));
         }
         Ok(content)
@@ -390,7 +441,7 @@ impl ContentService {
                 .await;
         }
         let manifest = timeout_at(
-            call.caller.deadline,
+            call.deadline(),
             private.checker.private_manifest(&call.upstream, granted),
         )
         .await;

@@ -1,5 +1,6 @@
 //! Connects a [`Resolution`] to the cluster's look-ups, the client's login and the registry.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,29 +12,31 @@ use darner_mirror_resolve::access::logins::{ClientLogin, LoginOutcome};
 use darner_mirror_resolve::access::renewal::{RenewingAccount, WaitingLogin};
 use darner_mirror_resolve::names::{Asker, LookupAnswer, PublicContent, RefusalKind, digest_of};
 use darner_mirror_upstream::{
-    LoginFailure, MANIFEST_TYPES, Overdue, RegistryRequest, Upstream, UpstreamRefusal, Watched,
+    ForwardedResponse, LoginFailure, MANIFEST_TYPES, MissingHost, RegistryReach, RegistryRequest,
+    RegistryStatus, RequestBudget, Upstream, UpstreamError, UpstreamRefusal, Watched,
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
-use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, StatusCode, header};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::resolution::{
-    AnswerSources, ClientView, LookupPurpose, OwnReply, Resolution, ResolutionFacts, Resolved,
-    SharedAnswer,
+    AnswerSources, ClientView, Decision, LookupPurpose, OwnReply, Resolution, ResolutionFacts,
+    Resolved, SharedAnswer,
 };
-use crate::{Caller, CallerKind, ContentService, ResolveError};
+use crate::{Caller, CallerKind, ContentService, ResolutionReason, ResolveError};
 
-/// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
+/// When a sign-in has taken this long, anonymous requests show whether the registry or its token service is silent for all.
 const PING_AFTER: Duration = Duration::from_secs(1);
 
-/// The last try after a 429 begins within this time.
-const OUTLASTED_RATE_LIMIT: Duration = Duration::from_millis(4500);
+/// The last round of requests under a rate limit begins in this span after the first.
+const LAST_ROUND: Range<Duration> = Duration::from_millis(3500)..Duration::from_millis(4500);
 /// Follows the quick retries of the registry client.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(800);
 /// Also for a client that would wait for minutes: its own request may be answered at once.
@@ -46,6 +49,7 @@ const LAST_KNOWN_WAIT: Duration = Duration::from_millis(200);
 /// One request that is being resolved.
 pub(crate) struct ResolveCall<'a> {
     service: &'a ContentService,
+    /// Its requests count against the caller's budget.
     pub(crate) upstream: Upstream,
     pub(crate) repository: &'a Repository,
     pub(crate) target: &'a ResolveTarget,
@@ -56,6 +60,7 @@ pub(crate) struct ResolveCall<'a> {
     began_at: Instant,
     /// A manifest that lists the target is private, so the target goes to the same store.
     is_listed_as_private: bool,
+    token_service_fails: OnceCell<bool>,
 }
 
 impl<'a> ResolveCall<'a> {
@@ -79,7 +84,7 @@ impl<'a> ResolveCall<'a> {
             })?;
         Ok(Self {
             service,
-            upstream,
+            upstream: upstream.within(&caller.budget),
             repository,
             target,
             kind: caller.kind,
@@ -87,55 +92,65 @@ impl<'a> ResolveCall<'a> {
 
             began_at: Instant::now(),
             is_listed_as_private,
+            token_service_fails: OnceCell::new(),
         })
     }
 
-    pub(crate) async fn run(&self) -> Resolved {
+    pub(crate) async fn run(&self) -> Decision {
         let facts = self.facts().await;
         if let Some(error) = self.failed_name(&facts).await {
-            return Resolved::Failed(error);
+            return (Resolved::Failed(error), ResolutionReason::ManifestFailed);
         }
-        let resolved = loop {
-            let resolved = Resolution::new(facts, self).run().await;
-            match self.pause_for_rate_limit(&resolved) {
-                Some(pause) => sleep(pause).await,
-                None => break resolved,
+        let (resolved, reason) = loop {
+            let decision = Resolution::new(facts, self, &self.caller.budget)
+                .run()
+                .await;
+            match self.next_round_at(&decision.0) {
+                Some(at) => sleep_until(at).await,
+                None => break decision,
             }
         };
         self.record_name(&facts, &resolved).await;
         // The pull has begun, so it outlasts the outage.
         if matches!(resolved, Resolved::Failed(ResolveError::AccessUnknown(_)))
-            && self.upstream.is_cut_off()
+            && self.status().is_cut_off()
+            && let Some(unchecked) = self.unchecked_blob().await
         {
-            return self.unchecked_blob().await.unwrap_or(resolved);
+            return (unchecked, ResolutionReason::CheckPending);
         }
-        resolved
+        (resolved, reason)
     }
 
     /// A short rate limit on a manifest is outlasted only if nothing else serves the client, since containerd would fail on it.
-    fn pause_for_rate_limit(&self, resolved: &Resolved) -> Option<Duration> {
-        let (
+    fn next_round_at(&self, resolved: &Resolved) -> Option<Instant> {
+        let is_limited = matches!(
+            resolved,
             Resolved::Failed(
                 ResolveError::Unavailable(LookupFailure {
                     cause: FailureCause::RateLimited,
                     ..
-                })
-                | ResolveError::AccessUnknown(Some(FailureCause::RateLimited)),
-            ),
-            ResolveTarget::Manifest(_),
-        ) = (resolved, self.target)
-        else {
+                }) | ResolveError::AccessUnknown(Some(FailureCause::RateLimited)),
+            )
+        );
+        if !is_limited
+            || !matches!(self.target, ResolveTarget::Manifest(_))
+            || !self.upstream.clients_fall_back()
+        {
             return None;
-        };
-        let pause = self
-            .upstream
-            .rate_limit_left(&self.repository.name)
-            .max(RATE_LIMIT_PAUSE);
-        let last_try_at = self
-            .caller
-            .deadline
-            .min(self.began_at + OUTLASTED_RATE_LIMIT);
-        (self.upstream.clients_fall_back() && Instant::now() + pause < last_try_at).then_some(pause)
+        }
+        let mut at = Instant::now() + self.status().limited_for.max(RATE_LIMIT_PAUSE);
+        if self.caller.budget.next_round()? {
+            at = at.max(self.began_at + LAST_ROUND.start);
+        }
+        (at < self.deadline().min(self.began_at + LAST_ROUND.end)).then_some(at)
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        self.caller.budget.deadline()
+    }
+
+    fn status(&self) -> RegistryStatus {
+        self.upstream.status(Some(&self.repository.name))
     }
 
     /// Whether the client has sent a token or a password, and this attempt uses it.
@@ -264,12 +279,14 @@ impl<'a> ResolveCall<'a> {
         let checker = self
             .checker()
             .filter(|_| uses_memory && view != ClientView::WithoutLogin);
+        let status = self.status();
         ResolutionFacts {
+            is_registry_silent: status.reach == RegistryReach::Hanging,
             may_send_passwords: self.caller.may_send_passwords,
             issues_tokens: self.caller.issues_tokens,
             is_same_for_all: self.upstream.is_same_for_all(),
             confirms_stale: self.upstream.callers_confirm_stale() && uses_memory,
-            expects_challenge: !self.upstream.lacks_token_service()
+            expects_challenge: status.missing_host != Some(MissingHost::TokenService)
                 && (self.upstream.usually_challenges()
                     || self.upstream.challenges(&repository.name).await),
             keeps_removed: !self.upstream.keep_removed().is_zero(),
@@ -301,27 +318,28 @@ impl<'a> ResolveCall<'a> {
         } else {
             Asker::Client
         };
+        let budget = &self.caller.budget;
         let answer = async {
             if purpose == LookupPurpose::Recheck
                 || facts.view == ClientView::Operator && facts.resolves_name
             {
-                Box::pin(resolver.look_up_now(repository, target, asker)).await
+                Box::pin(resolver.look_up_now(repository, target, asker, budget)).await
             } else if facts.view == ClientView::WithoutLogin && self.retries_refused_name() {
                 // This node would check the owner's refusal again anyway.
-                Box::pin(resolver.look_up_alone(repository, target, asker)).await
+                Box::pin(resolver.look_up_alone(repository, target, asker, budget)).await
             } else {
-                resolver.look_up(repository, target, asker).await
+                resolver.look_up(repository, target, asker, budget).await
             }
         };
         let began_at = Instant::now();
-        let left = self.caller.deadline.saturating_duration_since(began_at);
+        let left = self.deadline().saturating_duration_since(began_at);
         // Leaves time for the client's own request, or for its manifest.
         let reserved = if facts.view == ClientView::Credentials {
             left - (left * 3 / 4).min(MAX_LOOKUP_BEFORE_OWN)
         } else {
             Default::default()
         };
-        let answer = timeout_at(self.caller.deadline - reserved, answer).await;
+        let answer = timeout_at(self.deadline() - reserved, answer).await;
         let answer = match answer {
             Ok(answer) => answer,
             Err(_) => Box::pin(self.held_at_deadline())
@@ -348,7 +366,7 @@ impl<'a> ResolveCall<'a> {
             was_challenged,
             needed_token,
             lacks_token_service: facts.view == ClientView::BeforeChallenge
-                && self.upstream.lacks_token_service(),
+                && self.status().missing_host == Some(MissingHost::TokenService),
         }
     }
 
@@ -364,7 +382,7 @@ impl<'a> ResolveCall<'a> {
         self.caller.is_head
             && self.resolves_name()
             && is_recent(age)
-            && is_recent(self.upstream.responded_at().map(|at| at.elapsed()))
+            && is_recent(self.status().responded_at.map(|at| at.elapsed()))
     }
 
     /// The client's time may be shorter than the registry's.
@@ -396,28 +414,32 @@ impl<'a> ResolveCall<'a> {
                 &self.upstream,
                 client,
                 self.resolves_name(),
-                self.caller.deadline,
+                &self.caller.budget.with_own_signal(),
             )
             .await
     }
 
-    /// Signs in. A slow token service is no outage, so the sign-in is overdue only if the registry itself does not answer either.
-    async fn sign_in(&self) -> LoginOutcome {
-        let is_known_silent = digest_of(self.target).is_some() && self.is_silent();
+    /// Signs in. A slow sign-in of one account is no outage, so it is overdue only if the registry or its token service does not
+    /// answer anonymous requests either.
+    async fn sign_in(&self, budget: &RequestBudget) -> LoginOutcome {
+        let status = self.status();
+        let is_known_silent = digest_of(self.target).is_some() && status.is_silent;
         let watch_registry = async {
-            if !is_known_silent {
+            if !is_known_silent && status.reach != RegistryReach::Hanging {
                 sleep(PING_AFTER).await;
             }
-            let mut ping = Watched::new(self.upstream.forward(self.head()));
-            if ping.in_time().await.is_none() || self.upstream.is_cut_off() {
-                Overdue::report();
+            let mut ping = self.forward_watched(self.head());
+            if ping.in_time().await.is_none()
+                || self.status().is_cut_off()
+                || self.token_service_fails().await
+            {
+                budget.report_overdue();
             }
             std::future::pending().await
         };
-        let mut sign_in = Watched::new(self.credential());
         let outcome = tokio::select! {
             biased;
-            outcome = sign_in.finish() => outcome,
+            outcome = Box::pin(self.credential()) => outcome,
             never = watch_registry => never,
         };
         match outcome {
@@ -428,6 +450,15 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
+    fn forward_watched(
+        &self,
+        request: RegistryRequest,
+    ) -> Watched<'_, Result<ForwardedResponse, UpstreamError>> {
+        Watched::new(&self.caller.budget, |budget| async move {
+            self.upstream.within(&budget).forward(request).await
+        })
+    }
+
     /// A `HEAD` of the target without credentials.
     fn head(&self) -> RegistryRequest {
         RegistryRequest::get(&self.repository.name, self.target.into()).head()
@@ -435,7 +466,7 @@ impl<'a> ResolveCall<'a> {
 
     /// Whether the repository's last request has got no answer. Only then does the end of the client's time show an outage.
     fn is_silent(&self) -> bool {
-        self.upstream.is_silent(Some(&self.repository.name))
+        self.status().is_silent
     }
 
     /// The request under which the client may have grants. It costs no sign-in.
@@ -486,24 +517,31 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
-    async fn own_reply(&self) -> OwnReply {
+    async fn own_reply(&self, budget: RequestBudget) -> OwnReply {
         if self.kind == CallerKind::Anonymous
             && self.login().is_none()
             && let Some(challenge) = self.known_challenge().await
         {
             return OwnReply::KnownChallenge(challenge);
         }
-        let credential = match self.sign_in().await {
+        let credential = match self.sign_in(&budget).await {
             Ok(credential) => credential,
             Err(failure) => return OwnReply::LoginFailed(failure),
         };
         let Some(checker) = self.checker() else {
             return OwnReply::NoCredentials(None);
         };
+        let budget = &budget;
         let send = |credential: Option<HeaderValue>| async move {
-            let answer = self
-                .in_time(checker.ask(self.request(credential.clone())))
-                .await;
+            let answer = self.in_time(async {
+                match checker.ask(self.request(credential.clone()), budget).await {
+                    OwnAnswer::Refused(refusal) if self.is_of_gateway(&refusal).await => {
+                        OwnAnswer::Outage(FailureCause::NO_ROUTE)
+                    }
+                    answer => answer,
+                }
+            });
+            let answer = answer.await;
             if let (Some(login), Some(OwnAnswer::Granted(_) | OwnAnswer::Refused(_))) =
                 (self.login(), &answer)
             {
@@ -520,11 +558,10 @@ impl<'a> ResolveCall<'a> {
             OwnReply::Answer(answer.unwrap_or(OwnAnswer::Outage(late)))
         };
         if self.uses_operators_account() {
-            let sent =
-                self.upstream
-                    .as_operator(&self.repository.name, self.caller.deadline, |header| {
-                        send(Some(header))
-                    });
+            let upstream = self.upstream.within(budget);
+            let sent = upstream.as_operator(&self.repository.name, self.deadline(), |header| {
+                send(Some(header))
+            });
             return match Box::pin(sent).await {
                 Ok(reply) => reply.unwrap_or(OwnReply::NoCredentials(None)),
                 Err(error) => OwnReply::NoCredentials(Some(ResolveError::Unavailable(
@@ -542,9 +579,18 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
+    async fn is_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
+        let resolver = &self.service.0.resolver;
+        refusal.is_not_found()
+            && resolver
+                .is_unrouted(self.repository, self.target)
+                .boxed()
+                .await
+    }
+
     /// Boxed, since few requests take these steps.
     async fn in_time<T>(&self, step: impl Future<Output = T>) -> Option<T> {
-        timeout_at(self.caller.deadline, Box::pin(step)).await.ok()
+        timeout_at(self.deadline(), Box::pin(step)).await.ok()
     }
 }
 
@@ -557,8 +603,8 @@ impl AnswerSources for ResolveCall<'_> {
         Box::pin(self.shared_answer(*facts, purpose))
     }
 
-    fn ask(&self) -> BoxFuture<'_, OwnReply> {
-        Box::pin(self.own_reply())
+    fn ask(&self, budget: RequestBudget) -> BoxFuture<'_, OwnReply> {
+        Box::pin(self.own_reply(budget))
     }
 
     fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>> {
@@ -570,24 +616,24 @@ impl AnswerSources for ResolveCall<'_> {
     }
 
     fn token_service_fails(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async {
-            let check = self.upstream.check_token_service(&self.repository.name);
-            match self.in_time(timeout(timeouts::SLOW_REGISTRY, check)).await {
-                Some(Ok(Ok(()))) => false,
-                Some(Ok(Err(error))) => {
-                    tracing::warn!(source = %self.repository, error = %with_causes(&error), "the registry's token service does not answer");
-                    true
-                }
-                Some(Err(_)) => true,
-                // The client's time is up, which says nothing about the service.
-                None => false,
-            }
-        })
+        let check = || async {
+            let is_tag = digest_of(self.target).is_none();
+            let checked = self
+                .upstream
+                .check_token_service(&self.repository.name, is_tag);
+            // The end of the client's time says nothing about the service.
+            let Some(Err(error)) = self.in_time(checked).await else {
+                return false;
+            };
+            tracing::warn!(source = %self.repository, error = %with_causes(&error), "the registry's token service does not answer");
+            true
+        };
+        Box::pin(async move { *self.token_service_fails.get_or_init(check).await })
     }
 
     fn anonymous_request_fails(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
-            let mut head = Watched::new(self.upstream.forward(self.head().anonymous()));
+            let mut head = self.forward_watched(self.head().anonymous());
             match self.in_time(head.in_time()).await {
                 Some(Some(Err(error))) => {
                     !error.is_about_credentials() && error.failure_cause() != FailureCause::Pending

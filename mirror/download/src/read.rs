@@ -351,7 +351,8 @@ impl UpstreamRangeReader {
         self.context
             .upstreams
             .get(&origin.repository()?.registry)?
-            .responded_at()
+            .status(None)
+            .responded_at
     }
 
     /// Whether another node has just resolved a name of the repository. That node will wait out the silence when it gets the

@@ -14,7 +14,7 @@ use axum::response::Response;
 use darner_mirror_download::shared::{SharedDownload, SharedDownloadPhase};
 use darner_mirror_download::{OpenedContent, PiecePlace};
 use darner_mirror_exchange::uploads::{Holding, UploadChildId};
-use darner_mirror_resolve::names::{Asker, LookupAnswer};
+use darner_mirror_resolve::names::{Asker, LookupAnswer, background_budget};
 use darner_mirror_swarm::peers::encode_frame;
 use darner_proto::digest::Digest;
 use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR, FileLocation, Validator};
@@ -108,10 +108,10 @@ async fn public(
 ) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let (size, repository) = parse_query(query)?;
     serving.check_repository(&repository)?;
-    let target = ResolveTarget::Blob(*digest);
+    let (target, budget) = (ResolveTarget::Blob(*digest), background_budget());
     let blob = serving
         .resolver
-        .look_up(&repository, &target, Asker::Client);
+        .look_up(&repository, &target, Asker::Client, &budget);
     // Boxed, since few streams need its state.
     let LookupAnswer::Found(found) = Box::pin(blob).await else {
         return Err(PieceRefusal::NotHeld);

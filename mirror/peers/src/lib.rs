@@ -414,9 +414,10 @@ async fn protect(
 ) -> Result<StatusCode, PieceRefusal> {
     let name: wire::ResolveRequest = message(body, MAX_REQUEST).await?;
     let name = ResolveRequest::try_from(name)?;
+    serving.check_repository(&name.repository)?;
     serving
         .content
-        .protect(&name.repository, &name.target)
+        .protect_for_peer(&name.repository, &name.target)
         .await;
     Ok(StatusCode::OK)
 }

@@ -3,6 +3,7 @@
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use darner_mirror_content::observer::ObservedRequest;
 use darner_mirror_http::BodyOutlet;
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::peer::FailureCause;
 use darner_proto::pulls::PullProblem;
 use tokio::time::Instant;
@@ -20,13 +21,21 @@ pub(crate) struct RegistryCall<'a> {
     pub(crate) sent: &'a SentLogin,
     /// Whether the mirror names itself as this client's token service.
     pub(crate) issues_tokens: bool,
-    /// The time by which the client gets a response.
-    pub(crate) deadline: Instant,
+    pub(crate) budget: &'a RequestBudget,
     pub(crate) outlet: &'a BodyOutlet,
     pub(crate) pull: Option<&'a dyn ObservedRequest>,
 }
 
 impl RegistryCall<'_> {
+    pub(crate) fn deadline(&self) -> Instant {
+        self.budget.deadline()
+    }
+
+    /// The same call with another budget.
+    pub(crate) fn within<'b>(&'b self, budget: &'b RequestBudget) -> RegistryCall<'b> {
+        RegistryCall { budget, ..*self }
+    }
+
     pub(crate) fn is_head(&self) -> bool {
         self.method == Method::HEAD
     }

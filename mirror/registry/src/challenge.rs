@@ -20,12 +20,12 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Response, StatusCode, Version, header};
-use darner_mirror_content::{ResolveError, is_down};
+use darner_mirror_content::ResolveError;
 use darner_mirror_frontend::respond::Reply;
 use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::id::parse_address;
 use darner_proto::name::RegistryName;
-use darner_proto::peer::FailureCause;
+use darner_proto::peer::{FailureCause, RegistryOutage};
 use darner_proto::timeouts;
 use darner_service::identity::PeerCaller;
 use tokio::time::{Instant, timeout_at};
@@ -88,7 +88,9 @@ impl RegistryFront {
         if !of_registry.challenges.is_empty() && !of_registry.demands_token() {
             return;
         }
-        let deadline = call.deadline.min(Instant::now() + timeouts::SLOW_REGISTRY);
+        let deadline = call
+            .deadline()
+            .min(Instant::now() + timeouts::SLOW_REGISTRY);
         if let Some(upstream) = self.upstreams.get(&repository.registry)
             && let Ok(true) = timeout_at(
                 deadline,
@@ -143,7 +145,8 @@ impl RegistryFront {
     ) -> Option<Reply> {
         let is_missing = match error {
             ResolveError::Unavailable(failure)
-                if is_down(failure.cause) || failure.cause == FailureCause::Pending =>
+                if failure.cause.outage() == Some(RegistryOutage::Down)
+                    || failure.cause == FailureCause::Pending =>
             {
                 return self.challenge_in_outage(call);
             }

@@ -57,7 +57,7 @@ impl RegistryFront {
         request: RegistryRequest,
     ) -> Result<ForwardedResponse, RegistryRefusal> {
         let send = |upstream: Upstream, request| async move {
-            upstream.forward_opened(request, call.deadline).await
+            upstream.forward_opened(request, call.deadline()).await
         };
         self.ask_upstream(call, request, send).await
     }
@@ -74,8 +74,10 @@ impl RegistryFront {
             return Ok(call.reply(status, forwarded));
         }
         let range = forwarded.headers.get(header::CONTENT_RANGE).cloned();
-        let mut reply =
-            self.pass_refusal(call, UpstreamRefusal::read(forwarded, call.deadline).await)?;
+        let mut reply = self.pass_refusal(
+            call,
+            UpstreamRefusal::read(forwarded, call.deadline()).await,
+        )?;
         reply
             .response
             .headers_mut()
@@ -141,12 +143,10 @@ impl RegistryFront {
         if is_anonymous && is_list {
             return Ok(());
         }
-        let signed_in = self.content.logins().authorization(
-            upstream,
-            (repository, login),
-            false,
-            call.deadline,
-        );
+        let signed_in =
+            self.content
+                .logins()
+                .authorization(upstream, (repository, login), false, call.budget);
         let cause = match Box::pin(signed_in).await {
             Ok(header) => {
                 *request = request.clone().authorized(header, login.account());
@@ -175,10 +175,11 @@ impl RegistryFront {
         let upstream = self
             .upstreams
             .get(&repository.registry)
-            .ok_or_else(|| call.unavailable("its registry is not configured"))?;
+            .ok_or_else(|| call.unavailable("its registry is not configured"))?
+            .within(call.budget);
 
         self.sign_in(call, &upstream, &mut request).await?;
-        match timeout_at(call.deadline, send(upstream, request)).await {
+        match timeout_at(call.deadline(), send(upstream, request)).await {
             Ok(Ok(forwarded)) => Ok(forwarded),
             Ok(Err(error)) => {
                 tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");

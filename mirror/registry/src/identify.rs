@@ -15,9 +15,9 @@ use darner_mirror_frontend::layers::access_log::RequestedName;
 use darner_mirror_frontend::layers::metrics::RequestKind;
 use darner_mirror_frontend::respond::insert;
 use darner_mirror_http::BodyOutlet;
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::pulls::PullProblem;
 use darner_service::traces::TraceParent;
-use tokio::time::Instant;
 
 use crate::call::RegistryCall;
 use crate::logins::SentLogin;
@@ -37,7 +37,7 @@ pub(crate) struct IdentifiedRequest {
     request: ContentRequest,
     sent: SentLogin,
     issues_tokens: bool,
-    deadline: Instant,
+    budget: RequestBudget,
     outlet: BodyOutlet,
     pull: Option<Arc<dyn ObservedRequest>>,
 }
@@ -99,7 +99,7 @@ impl IdentifiedRequest {
                 && front.issues_tokens_to(parts),
             sent: front.logins.take(&mut parts.headers, registry),
             pull: front.begin_pull(parts, &request),
-            deadline: front.accounting.deadline(),
+            budget: RequestBudget::until(front.accounting.deadline()),
             front,
             request,
             outlet,
@@ -126,7 +126,7 @@ impl IdentifiedRequest {
             headers: &parts.headers,
             sent: &self.sent,
             issues_tokens: self.issues_tokens,
-            deadline: self.deadline,
+            budget: &self.budget,
             outlet: &self.outlet,
             pull: self.pull.as_deref(),
         }

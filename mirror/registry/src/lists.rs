@@ -89,7 +89,7 @@ impl RegistryCall<'_> {
         };
         let (mut body, mut list) = (forwarded.body, Vec::new());
         loop {
-            match timeout_at(self.deadline, body.next()).await {
+            match timeout_at(self.deadline(), body.next()).await {
                 Ok(Some(Ok(chunk))) if list.len() + chunk.len() > limit => return Err(too_large()),
                 Ok(Some(Ok(chunk))) => list.extend_from_slice(&chunk),
                 Ok(None) => return unpacked(list.into(), limit).ok_or_else(too_large),
@@ -126,7 +126,7 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         request: RegistryRequest,
     ) -> Result<ForwardedList, RegistryRefusal> {
-        let deadline = call.deadline;
+        let deadline = call.deadline();
         let send = |upstream: Upstream, request| async move {
             upstream.forward_list(request, deadline).await
         };
@@ -152,7 +152,10 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
     ) -> Result<Reply, RegistryRefusal> {
         let held = async { self.cached_list(call).await.map(Ok) };
-        match Watched::new(self.tags(call)).or_substitute(held).await {
+        let list = Watched::new(call.budget, |budget| async move {
+            self.tags(&call.within(&budget)).await
+        });
+        match list.or_substitute(held).await {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
             Ok(reply) if is_stale(&reply) => Ok(reply),
             Ok(reply) => self.cache_list(call, reply).await,

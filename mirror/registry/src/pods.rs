@@ -82,7 +82,7 @@ impl RegistryFront {
         let Some(upstream) = self.upstreams.get(&call.request.repository.registry) else {
             return Ok(None);
         };
-        timeout_at(call.deadline, upstream.pod_permit(is_download))
+        timeout_at(call.deadline(), upstream.pod_permit(is_download))
             .await
             .map_err(|_| call.unavailable("pods have all of their share of max_connections in use"))
     }
@@ -91,7 +91,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
     ) -> Result<Reply, RegistryRefusal> {
-        let (repository, object) = (&call.request.repository, &call.request.object);
+        let object = &call.request.object;
         let not_served = || RegistryRefusal {
             message: "this address serves only public images; ask the registry itself".to_owned(),
             ..call.not_found()
@@ -107,10 +107,7 @@ impl RegistryFront {
         };
         let asked_at = Instant::now();
         let permit = self.pod_permit(call, false).await?;
-        let resolved = self
-            .content
-            .resolve(repository, &target, self.caller(call))
-            .await;
+        let resolved = self.resolve(call, &target).await;
         drop(permit);
         match resolved {
             Ok(list) if matches!(object, RequestedObject::Referrers(_)) => {

@@ -102,10 +102,7 @@ impl RegistryFront {
         };
         let was_private = self.content.is_known_private(repository);
         let asked_at = Instant::now();
-        let resolved = self
-            .content
-            .resolve(repository, &target, self.caller(call))
-            .await;
+        let resolved = self.resolve(call, &target).await;
         if !was_private && self.content.is_known_private(repository) {
             self.last_lists.forget(repository);
         }
@@ -122,6 +119,20 @@ impl RegistryFront {
         }
     }
 
+    pub(crate) async fn resolve(
+        &self,
+        call: &RegistryCall<'_>,
+        target: &ResolveTarget,
+    ) -> Result<Descriptor, ResolveError> {
+        let (repository, caller) = (&call.request.repository, self.caller(call));
+        let (resolved, reason) = self
+            .content
+            .resolve_explained(repository, target, caller)
+            .await;
+        call.pull.inspect(|pull| pull.explain(reason));
+        resolved
+    }
+
     pub(crate) fn caller(&self, call: &RegistryCall<'_>) -> Caller {
         Caller {
             kind: if self.is_public_only {
@@ -135,7 +146,7 @@ impl RegistryFront {
             issues_tokens: call.issues_tokens,
             avoids_challenges: self.avoids_challenges(call),
             may_send_passwords: self.is_confidential,
-            deadline: call.deadline,
+            budget: call.budget.clone(),
         }
     }
 
@@ -217,7 +228,7 @@ impl RegistryFront {
             client,
             multipart: true,
             can_restart: false,
-            deadline: call.deadline,
+            deadline: call.deadline(),
             outlet: call.outlet,
             pull: call.pull,
         };
@@ -272,7 +283,7 @@ impl RegistryFront {
                 self.failed(RequestFailure::Resolve);
                 let upstream = self.upstreams.get(&repository.registry);
                 let problem = self.connect_problem(call, cause);
-                if upstream.is_none_or(|upstream| upstream.is_out_of_reach()) {
+                if upstream.is_none_or(|upstream| upstream.status(None).is_out_of_reach) {
                     call.record_problem(
                         PullProblem::NotMirrored,
                         problem.as_ref().unwrap_or(&detail),

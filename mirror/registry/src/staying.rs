@@ -50,10 +50,10 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
     ) -> Result<Reply, RegistryRefusal> {
-        let call = &RegistryCall {
-            deadline: Instant::now() + timeouts::SILENT_REGISTRY,
-            ..*call
-        };
+        let budget = call
+            .budget
+            .with_deadline(Instant::now() + timeouts::SILENT_REGISTRY);
+        let call = &call.within(&budget);
         let refusal = match self.serve_content(call).await {
             Err(refusal) if refusal.is_outage => refusal,
             reply => return reply,
@@ -95,7 +95,7 @@ impl RegistryFront {
         let upstream = self.upstreams.get(&call.request.repository.registry)?;
         if self.is_public_only {
             let _permit = self.pod_permit(call, true).await.ok()?;
-            return timeout_at(call.deadline, upstream.forward(request.anonymous()))
+            return timeout_at(call.deadline(), upstream.forward(request.anonymous()))
                 .await
                 .ok()?
                 .ok();

@@ -88,7 +88,7 @@ impl<P> AsRef<[u8]> for SentList<P> {
 
 impl RegistryFront {
     pub(crate) async fn tags(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
-        let place = self.lists.enter(call.deadline).await;
+        let place = self.lists.enter(call.deadline()).await;
         let place = place.ok_or_else(|| call.unavailable("too many lists are being served"))?;
         let request = call.to_forwarded(call.request.object.clone());
         let ForwardedList::Response(forwarded) = self.ask_for_list(call, request).await? else {

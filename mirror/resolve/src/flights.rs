@@ -12,7 +12,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_upstream::Overdue;
+use darner_mirror_upstream::RequestBudget;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
@@ -26,16 +26,25 @@ const MAX_DETACHED: usize = 1000;
 /// The timeout for a look-up without callers.
 const DETACHED_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One look-up, shared by all its callers. When it is [overdue](Overdue), so is each caller that waits for it.
+/// One look-up, shared by all its callers. It counts against the budget of the first.
 #[derive(Clone)]
 pub(crate) struct Flight<T: Clone> {
     answer: Shared<BoxFuture<'static, T>>,
-    overdue: Overdue,
+    budget: RequestBudget,
+    /// It is overdue when the look-up is.
+    caller: Option<RequestBudget>,
 }
 
 impl<T: Clone> Flight<T> {
     pub(crate) fn is_overdue(&self) -> bool {
-        self.overdue.is_reported()
+        self.budget.is_overdue()
+    }
+
+    pub(crate) fn reporting_to(self, caller: &RequestBudget) -> Self {
+        Self {
+            caller: Some(caller.clone()),
+            ..self
+        }
     }
 }
 
@@ -48,7 +57,10 @@ impl<T: Clone + Send + Sync + 'static> IntoFuture for Flight<T> {
             tokio::select! {
                 biased;
                 answer = &mut self.answer => return answer,
-                () = self.overdue.reported() => Overdue::report(),
+                () = self.budget.until_overdue() => {}
+            }
+            if let Some(caller) = &self.caller {
+                caller.report_overdue();
             }
             self.answer.await
         })
@@ -76,14 +88,15 @@ struct FlightEntry<T: Clone> {
     /// `None` while the look-up waits for its turn.
     began: Option<Instant>,
     flight: WeakShared<BoxFuture<'static, T>>,
-    overdue: Overdue,
+    budget: RequestBudget,
 }
 
 impl<T: Clone> FlightEntry<T> {
     fn upgrade(&self) -> Option<Flight<T>> {
         Some(Flight {
             answer: self.flight.upgrade()?,
-            overdue: self.overdue.clone(),
+            budget: self.budget.clone(),
+            caller: None,
         })
     }
 }
@@ -112,32 +125,44 @@ where
         Some((began, oldest.upgrade()?))
     }
 
+    /// The look-up for `key` that was added last.
+    pub(crate) fn latest(&self, key: &K) -> Option<Flight<T>> {
+        self.live.lock().flights.get(key)?.last()?.upgrade()
+    }
+
     /// Joins a look-up for `key` that begins at `since` or later. If there is none, `lookup` becomes it.
-    pub(crate) fn join(
+    pub(crate) fn join<F: Future<Output = T> + Send + 'static>(
         &self,
-        key: K,
-        since: Instant,
+        (key, since): (K, Instant),
         max_wait: Duration,
-        lookup: impl Future<Output = T> + Send + 'static,
+        budget: &RequestBudget,
+        lookup: impl FnOnce(RequestBudget) -> F,
     ) -> Flight<T> {
-        self.join_if(key, |began| began >= since, max_wait, lookup)
+        let own = budget.with_own_signal();
+        let lookup = lookup(own.clone()).boxed();
+        self.join_if(key, Some(since), max_wait, (own, lookup))
+            .reporting_to(budget)
     }
 
     /// Joins any look-up for `key`, also one that began earlier. If there is none, `lookup` becomes it.
-    pub(crate) fn join_any(
+    pub(crate) fn join_any<F: Future<Output = T> + Send + 'static>(
         &self,
         key: K,
-        lookup: impl Future<Output = T> + Send + 'static,
+        budget: &RequestBudget,
+        lookup: impl FnOnce(RequestBudget) -> F,
     ) -> Flight<T> {
-        self.join_if(key, |_| true, Duration::ZERO, lookup)
+        let own = budget.with_own_signal();
+        let lookup = lookup(own.clone()).boxed();
+        self.join_if(key, None, Duration::ZERO, (own, lookup))
+            .reporting_to(budget)
     }
 
     fn join_if(
         &self,
         key: K,
-        is_recent: impl Fn(Instant) -> bool,
+        since: Option<Instant>,
         max_wait: Duration,
-        lookup: impl Future<Output = T> + Send + 'static,
+        (budget, lookup): (RequestBudget, BoxFuture<'static, T>),
     ) -> Flight<T> {
         let mut live = self.live.lock();
         live.next += 1;
@@ -145,7 +170,7 @@ where
         let entries = live.flights.entry(key.clone()).or_default();
         let later = entries
             .iter()
-            .filter(|entry| entry.began.is_none_or(&is_recent))
+            .filter(|entry| entry.began.is_none_or(|began| Some(began) >= since))
             .find_map(|entry| entry.upgrade());
         if let Some(flight) = later {
             return flight;
@@ -157,8 +182,6 @@ where
             key,
             number,
         };
-        let overdue = Overdue::default();
-        let lookup = overdue.scope(lookup);
         let flight = async move {
             turn.await;
             guard.begin();
@@ -170,12 +193,13 @@ where
             number,
             began: None,
             flight,
-            overdue: overdue.clone(),
+            budget: budget.clone(),
         }));
         drop(live);
         let flight = Flight {
             answer: flight,
-            overdue,
+            budget,
+            caller: None,
         };
         self.detach(flight.clone());
         flight
@@ -201,7 +225,7 @@ async fn wait_for_turn<T: Clone>(earlier: Vec<Flight<T>>, max_wait: Duration) {
         for flight in earlier {
             tokio::select! {
                 _ = flight.answer => {}
-                () = flight.overdue.reported() => {}
+                () = flight.budget.until_overdue() => {}
             }
         }
     };
@@ -244,6 +268,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::names::tests::budget;
 
     const PACING: Duration = Duration::from_millis(100);
 
@@ -258,7 +283,9 @@ mod tests {
                 sleep(Duration::from_millis(lookup_time)).await;
                 began
             };
-            flights.join(1, Instant::now(), PACING, lookup).await
+            flights
+                .join((1, Instant::now()), PACING, &budget(), |_| lookup)
+                .await
         });
         let beginnings = join_all(callers).await;
         assert!(flights.live.lock().flights.is_empty());
@@ -285,12 +312,17 @@ mod tests {
             sleep(DETACHED_TIMEOUT / 2).await;
             7
         };
-        drop(flights.join(1, arrival, PACING, slow));
+        drop(flights.join((1, arrival), PACING, &budget(), |_| slow));
         sleep(PACING).await;
         assert!(flights.running_before(&1, arrival).is_none());
         assert!(flights.running_before(&1, Instant::now()).is_some());
-        assert_eq!(flights.join(1, arrival, PACING, async { 8 }).await, 7);
-        drop(flights.join(1, arrival, PACING, std::future::pending()));
+        assert_eq!(
+            flights
+                .join((1, arrival), PACING, &budget(), |_| async { 8 })
+                .await,
+            7
+        );
+        drop(flights.join((1, arrival), PACING, &budget(), |_| std::future::pending()));
         sleep(DETACHED_TIMEOUT + Duration::from_secs(1)).await;
         assert!(flights.live.lock().flights.is_empty());
     }

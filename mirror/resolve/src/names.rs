@@ -12,6 +12,8 @@
 //! |---|---|
 //! | [`lookup`] | asks the owners, the registry and the records in turn |
 //! | [`registry`], [`refusals`] | the requests of one check at the registry, and what they mean |
+//! | [`outage_probe`] | tells an outage from a refusal |
+//! | [`renewal`], [`learning`] | keep the names of held images ready for an outage |
 //! | [`nodes`], [`owners`] | other nodes, and which of them are trusted |
 //! | [`records`], [`freshness`], [`withdrawals`] | this node's store |
 
@@ -27,6 +29,7 @@ mod owners;
 mod records;
 mod refusals;
 mod registry;
+mod renewal;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -37,7 +40,7 @@ use std::time::Duration;
 
 use darner_mirror_store::ContentStore;
 use darner_mirror_swarm::{Peers, SwarmHandle};
-use darner_mirror_upstream::Upstreams;
+use darner_mirror_upstream::{RequestBudget, Upstreams};
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
@@ -46,18 +49,20 @@ use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use crate::flights::Flights;
+pub use answer::digest_of;
 pub use answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
-pub use answer::{digest_of, is_down};
 pub use children::links;
 use coalescing::{NODE_PACING, UPSTREAM_PACING};
 pub use freshness::MAX_STALE_AGE;
-pub use learning::LearnImageOutcome;
+pub use learning::{LearnImageOutcome, RuntimeManifest};
 use nodes::OtherNodes;
 use records::{Records, StalenessLimit, public_stale_for};
 use registry::{CheckMethod, RegistryChecks};
+use renewal::RenewalChecks;
+pub use renewal::{HeldName, RENEWAL_INTERVAL, RenewalOutcome};
 
 /// As a size in the store.
 pub const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
@@ -72,6 +77,7 @@ pub struct Resolver {
     lookups: Arc<Flights<(Repository, ResolveTarget, Asker), LookupAnswer>>,
     /// Copies of another seed's records. They cause no request to the registry, which would cause the next copy.
     copies: Arc<Flights<(Repository, ResolveTarget), LookupAnswer>>,
+    renewals: Arc<RenewalChecks>,
     starting_until: Instant,
 }
 
@@ -109,6 +115,7 @@ impl Resolver {
             nodes: Arc::new(nodes),
             lookups: Arc::new(Flights::new(shutdown)),
             copies: Arc::new(Flights::new(shutdown)),
+            renewals: Arc::default(),
             starting_until: Instant::now() + STARTUP_GRACE,
         }
     }
@@ -119,6 +126,7 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
         asker: Asker,
+        budget: &RequestBudget,
     ) -> LookupAnswer {
         let records = &self.nodes.records;
         if let Some(found) = records
@@ -127,7 +135,7 @@ impl Resolver {
         {
             return LookupAnswer::Found(found);
         }
-        let answer = self.join(repository, target, asker).await;
+        let answer = self.join(repository, target, asker, budget).await;
         // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this client has sent.
         if let LookupAnswer::Found(found) = &answer
             && asker == Asker::ClientWithGet
@@ -138,7 +146,7 @@ impl Resolver {
                 .await
                 .is_none()
             && let LookupAnswer::Refused(refusal) = self
-                .join(repository, &target.by_digest(found.digest), asker)
+                .join(repository, &target.by_digest(found.digest), asker, budget)
                 .await
             && refusal.kind != RefusalKind::NotFound
         {
@@ -153,10 +161,12 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
         asker: Asker,
+        budget: &RequestBudget,
     ) -> LookupAnswer {
         // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
         let is_seed = self.nodes.swarm.me().role == Role::Seed;
-        self.search(repository, target, asker, !is_seed).await
+        self.search(repository, target, asker, !is_seed, budget)
+            .await
     }
 
     /// Like [`Resolver::look_up_now`], but without the owners.
@@ -165,8 +175,9 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
         asker: Asker,
+        budget: &RequestBudget,
     ) -> LookupAnswer {
-        self.search(repository, target, asker, false).await
+        self.search(repository, target, asker, false, budget).await
     }
 
     /// The last known answer, from this node or another, for a caller whose own request has failed.
@@ -200,6 +211,14 @@ impl Resolver {
         self.nodes.records.has_record(repository, target)
     }
 
+    /// Whether a 404 for `target` may be that of a gateway without a route, and the cluster has something to serve in its place.
+    pub async fn is_unrouted(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        let Some(upstream) = self.nodes.records.upstream(repository) else {
+            return false;
+        };
+        self.nodes.is_held(repository, target, true).await && upstream.check_route().await.is_err()
+    }
+
     /// Whether anonymous clients were given any content of the repository, and have not been refused it since.
     pub fn is_public(&self, repository: &Repository) -> bool {
         self.nodes.records.store.public_since(repository).is_some()
@@ -224,7 +243,10 @@ impl Resolver {
     /// Asks upstream now. A refusal is recorded, so the next look-up sees it.
     pub async fn check(&self, repository: &Repository, target: &ResolveTarget) -> LookupAnswer {
         self.registry
-            .ask((repository.clone(), target.clone(), CheckMethod::Head))
+            .ask(
+                (repository.clone(), target.clone(), CheckMethod::Head),
+                &background_budget(),
+            )
             .await
     }
 
@@ -244,10 +266,10 @@ impl Resolver {
                 Asker::Client,
             );
             drop(self.lookups.join(
-                key.clone(),
-                Instant::now(),
+                (key.clone(), Instant::now()),
                 NODE_PACING,
-                self.clone().run(key),
+                &background_budget(),
+                |budget| self.clone().run(key, budget),
             ));
         }
     }
@@ -255,11 +277,34 @@ impl Resolver {
     /// Answers another node, as the repository's owner or only from this node's records.
     pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
         let (repository, target) = (&request.repository, &request.target);
+        let deadline = Instant::now() + timeouts::OWNER_DEADLINE;
+        let budget = match request.attempts {
+            Some(attempts) => RequestBudget::of_share(deadline, attempts),
+            None => RequestBudget::until(deadline),
+        };
         let answer = match request.mode {
             ResolveMode::Owner => {
-                let answer = timeout(
-                    timeouts::OWNER_DEADLINE,
-                    self.join(repository, target, Asker::Peer),
+                let key = (repository.clone(), target.clone(), Asker::Peer);
+                let answer = match self
+                    .lookups
+                    .latest(&key)
+                    .filter(|_| request.attempts == Some(0))
+                {
+                    Some(running) => timeout_at(deadline, running).await,
+                    None => {
+                        timeout_at(
+                            deadline,
+                            self.join(repository, target, Asker::Peer, &budget),
+                        )
+                        .await
+                    }
+                };
+                answer.unwrap_or_else(|_| FailureCause::Pending.into())
+            }
+            ResolveMode::Renew(held) => {
+                let answer = timeout_at(
+                    deadline,
+                    Box::pin(self.answer_renewal(repository, target, held)),
                 )
                 .await;
                 answer.unwrap_or_else(|_| FailureCause::Pending.into())
@@ -276,17 +321,15 @@ impl Resolver {
                 let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
                 let (repository, target) = key.clone();
                 let copy = async move { nodes.copy_from_seed(&repository, &target).await };
-                drop(self.copies.join(key, Instant::now(), UPSTREAM_PACING, copy));
+                drop(
+                    self.copies
+                        .join((key, Instant::now()), UPSTREAM_PACING, &budget, |_| copy),
+                );
                 FailureCause::Pending.into()
             }
             ResolveMode::Recheck => {
-                drop(
-                    timeout(
-                        timeouts::OWNER_DEADLINE,
-                        self.search(repository, target, Asker::Client, true),
-                    )
-                    .await,
-                );
+                let search = self.search(repository, target, Asker::Client, true, &budget);
+                drop(timeout_at(deadline, search).await);
                 FailureCause::Pending.into()
             }
         };
@@ -349,18 +392,20 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
         asker: Asker,
+        budget: &RequestBudget,
     ) -> LookupAnswer {
         let may_be_old =
             digest_of(target).is_some() || self.nodes.records.fresh_for_ms(repository) > 0;
         let key = (repository.clone(), target.clone(), asker);
-        let run = || {
+        let run = |budget| {
             self.clone()
-                .run((repository.clone(), target.clone(), asker))
+                .run((repository.clone(), target.clone(), asker), budget)
         };
         coalescing::join(
             &self.lookups,
             (key, Instant::now()),
             (NODE_PACING, may_be_old),
+            budget,
             run,
         )
         .await
@@ -369,6 +414,7 @@ impl Resolver {
     async fn run(
         self,
         (repository, target, asker): (Repository, ResolveTarget, Asker),
+        budget: RequestBudget,
     ) -> LookupAnswer {
         // Another look-up may just have ended.
         match self
@@ -379,9 +425,17 @@ impl Resolver {
         {
             Some(found) => LookupAnswer::Found(found),
             // Two nodes that each take the other for the owner would loop.
-            None => Box::pin(self.search(&repository, &target, asker, asker != Asker::Peer)).await,
+            None => {
+                Box::pin(self.search(&repository, &target, asker, asker != Asker::Peer, &budget))
+                    .await
+            }
         }
     }
+}
+
+/// For a look-up that no client waits for.
+pub fn background_budget() -> RequestBudget {
+    RequestBudget::until(Instant::now() + timeouts::SILENT_REGISTRY)
 }
 
 /// The earliest time, in Unix milliseconds, at which `repository` must have been public for its content to be served in an

@@ -1,27 +1,30 @@
 //! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
 //! repositories and names. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
 //! The layers of each confirmed manifest are then [proved](darner_mirror_content::proofs), one at a time.
-//! No pull renews these answers, so they are renewed here, and the cluster can serve the images in an outage weeks later.
+//! From then on their names are renewed like those of any held image.
 //!
-//! That costs the cluster one `GET` for each layer, and one for each manifest, which Docker Hub counts as a pull.
+//! That costs the cluster one `GET` for each layer, and one for each manifest unless its registry has `public_registry`.
 
 use std::collections::HashSet;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use darner_mirror_content::ContentService;
 use darner_mirror_content::proofs::excerpts::ProofFailure;
-use darner_mirror_resolve::names::{LearnImageOutcome, MAX_MANIFEST, Resolver, links};
+use darner_mirror_resolve::names::{
+    LearnImageOutcome, MAX_MANIFEST, RENEWAL_INTERVAL, Resolver, RuntimeManifest, links,
+};
 use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
 use darner_proto::peer::ResolveTarget;
 use darner_service::backoff::Pauses;
+use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -41,12 +44,10 @@ const IMAGE_CONFIGS: [&str; 2] = [
 const PAUSE: Duration = Duration::from_millis(100);
 /// For requests that got no response.
 const RETRY_BACKOFF: Pauses = Pauses::new(Duration::from_secs(60), Duration::from_secs(3600));
-/// A quarter of the time for which an answer is served in an outage.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 #[derive(Debug)]
 pub(crate) struct RuntimeImageList {
-    labels: Vec<(Digest, Repository)>,
+    labels: HashSet<(Digest, Repository)>,
     names: Vec<(Digest, ImageName)>,
     folder: PathBuf,
     confirmed: Arc<Notify>,
@@ -74,7 +75,7 @@ impl RuntimeImageList {
         service: ContentService,
     ) -> Self {
         Self {
-            labels: content.origins.labels(),
+            labels: content.origins.labels().into_iter().collect(),
             names: content.origins.names.clone(),
             folder: content.folder.blobs(),
             confirmed: content.confirmed.clone(),
@@ -93,18 +94,20 @@ impl RuntimeImageList {
         }
     }
 
+    /// A refusal may be that of an outage, and a repository may turn public. So refused images are asked about again.
     async fn ask_about_all(&self) {
-        loop {
-            let (mut labels, mut names) = (self.labels.clone(), self.names.clone());
+        let mut refused = Vec::from_iter(self.labels.iter().cloned());
+        while !refused.is_empty() {
+            let (mut labels, mut names) = (std::mem::take(&mut refused), self.names.clone());
             let (began, mut pause) = (Instant::now(), RETRY_BACKOFF.first);
             loop {
-                labels = self.learn_manifests(labels).await;
+                labels = self.learn_manifests(labels, &mut refused).await;
                 // A name is asked about only once its image is known to be public.
                 let unanswered = self.learn_names(&names).await;
                 if labels.is_empty() {
                     names = unanswered;
                 }
-                if labels.is_empty() && names.is_empty() || began.elapsed() > RENEWAL_INTERVAL {
+                if labels.is_empty() && names.is_empty() {
                     break;
                 }
                 sleep(pause).await;
@@ -114,28 +117,43 @@ impl RuntimeImageList {
         }
     }
 
+    /// The runtime's file, if it may be a manifest.
+    async fn manifest(&self, digest: Digest, repository: &Repository) -> Option<RuntimeManifest> {
+        let folder = self.folder.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            let written_at = folder.join(digest.hex()).metadata().ok()?.modified().ok()?;
+            Some((
+                read_json_blocking(&folder, digest)?,
+                written_at.duration_since(UNIX_EPOCH).ok()?,
+            ))
+        });
+        let (bytes, written_at) = read.await.ok()??;
+        Some(RuntimeManifest {
+            digest,
+            bytes,
+            pulled_ms: u64::try_from(written_at.as_millis()).ok()?.min(now_ms()),
+            is_from_repository: self.labels.contains(&(digest, repository.clone()))
+                && !self.service.is_imported_or_private(&digest),
+        })
+    }
+
     /// Returns those that got no answer.
     async fn learn_manifests(
         &self,
         labels: Vec<(Digest, Repository)>,
+        refused: &mut Vec<(Digest, Repository)>,
     ) -> Vec<(Digest, Repository)> {
-        let (mut unanswered, mut not_public) = (Vec::new(), Vec::new());
+        let mut unanswered = Vec::new();
         let mut public = Vec::new();
         for (digest, repository) in labels {
-            let Some(manifest) = read_json(&self.folder, digest)
-                .await
-                .filter(|it| is_image(it))
-            else {
+            let manifest = self.manifest(digest, &repository).await;
+            let Some(manifest) = manifest.filter(|it| is_image(&it.bytes)) else {
                 continue;
             };
-            match self
-                .resolver
-                .learn_image(&repository, &digest, &manifest)
-                .await
-            {
+            match self.resolver.learn_image(&repository, &manifest).await {
                 LearnImageOutcome::Known => continue,
                 LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
-                LearnImageOutcome::NotPublic => not_public.push(repository),
+                LearnImageOutcome::NotPublic => refused.push((digest, repository)),
                 LearnImageOutcome::Public => {
                     self.service.protect_in_cluster(
                         &repository,
@@ -159,7 +177,9 @@ impl RuntimeImageList {
             self.confirmed.notify_one();
         }
         // Only now, so that a layer that a public image has too is offered as public.
-        self.not_public.lock().extend(not_public);
+        self.not_public
+            .lock()
+            .extend(refused.iter().map(|(_, repository)| repository.clone()));
         self.confirmed.notify_one();
         unanswered
     }
@@ -198,10 +218,14 @@ impl RuntimeImageList {
     async fn learn_names(&self, names: &[(Digest, ImageName)]) -> Vec<(Digest, ImageName)> {
         let mut unanswered = Vec::new();
         for (digest, name) in names {
-            let Some(manifest) = read_json(&self.folder, *digest).await else {
+            let Some(manifest) = self.manifest(*digest, &name.repository).await else {
                 continue;
             };
-            match self.resolver.learn_name(name, digest, &manifest).await {
+            match self
+                .resolver
+                .learn_name(&name.repository, &name.reference, &manifest)
+                .await
+            {
                 LearnImageOutcome::Known => continue,
                 LearnImageOutcome::Unanswered => unanswered.push((*digest, name.clone())),
                 LearnImageOutcome::NotPublic => {}

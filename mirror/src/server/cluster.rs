@@ -151,12 +151,14 @@ pub(super) fn inventory(
         keys: Arc::new(move || {
             let mut keys = listed.keys();
             keys.extend(listed.repository_names().iter().map(repository_key));
+            keys.extend(listed.tag_keys());
             keys.extend(listed_offers.stored_tasks());
             keys.extend(listed_imports());
             keys
         }),
         holds: Arc::new(move |key| {
             handle.size_of(key).is_some()
+                || handle.has_tag_key(key)
                 || offers.is_stored(key)
                 || of_imports().contains(key)
                 || handle

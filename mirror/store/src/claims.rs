@@ -1,4 +1,4 @@
-//! The claims that keep content in the store: a file's TTL, and an operator's pin.
+//! The claims that keep content in the store: a file's TTL, an operator's pin, and the container runtime's images.
 
 use std::collections::HashSet;
 
@@ -23,10 +23,20 @@ impl ContentStore {
         self.inner.submit(vec![change])
     }
 
-    /// Replaces the pinned blobs, whether they are held yet or not. They are evicted only when no cached blob is left. A
+    /// Replaces the pinned blobs, whether they are held yet or not. They are evicted only when no other blob is left. A
     /// restart forgets them.
     pub fn set_pinned(&self, blobs: HashSet<Digest>) {
         self.inner.ledger.lock().set_preferred(blobs);
+    }
+
+    /// Replaces the manifests and blobs of the images that the container runtime has, whether they are held or not. Other cached
+    /// blobs are evicted before them.
+    pub fn set_in_use(&self, blobs: HashSet<Digest>) {
+        self.inner.ledger.lock().set_in_use(blobs);
+    }
+
+    pub fn is_in_use(&self, digest: &Digest) -> bool {
+        self.inner.ledger.lock().is_in_use(digest)
     }
 
     /// The content's TTL, if there is one.

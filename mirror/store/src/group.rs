@@ -34,7 +34,7 @@ impl StoreGroup {
         self.evict_up_to(BlobRank::Preferred)
     }
 
-    /// Like [`Self::evict_next`], for room that is not needed yet: spares preferred content.
+    /// Like [`Self::evict_next`], for room that is not needed yet: spares content that has a claim.
     pub(super) fn evict_ahead(&self) -> Option<u64> {
         self.evict_up_to(BlobRank::Cached)
     }

@@ -558,7 +558,9 @@ impl Ledger {
             self.by_use
                 .range((rank, time_ms, lowest)..(rank, u64::MAX, lowest))
         };
-        let recent = recent(BlobRank::Cached).chain(recent(BlobRank::Preferred));
+        let recent = [BlobRank::Cached, BlobRank::InUse, BlobRank::Preferred]
+            .into_iter()
+            .flat_map(recent);
         recent
             .filter_map(|(_, _, digest)| self.blobs.get(digest))
             .map(LedgerBlob::room)

@@ -3,14 +3,16 @@
 //! Their number is limited. The least recently used repositories are dropped, and within a
 //! repository the oldest records. Records without [protection](super::protection) go first.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use darner_proto::digest::Digest;
+use darner_proto::id;
 use darner_proto::name::{Repository, Tag};
 
 use super::encoding::RepositoryRecord;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::protection::{UNPROTECTED_SHARE, stored_protection, with_protection};
+use super::renewals::stored_renewal;
 use super::withdrawals::Withdrawals;
 use super::{LinkRecord, TagRecord};
 
@@ -46,6 +48,8 @@ pub(super) struct StoreRecords {
     pub(super) withdrawals: Withdrawals,
     /// What versions up to 0.3.0 have linked to public repositories. Emptied when the store opens.
     pub(super) linked_without_proof: Vec<Digest>,
+    /// The keys under which tags are announced, including those of some dropped records.
+    pub(super) tag_keys: HashSet<Digest>,
     /// Increases with every record.
     age: u64,
     bounds: RecordLimits,
@@ -66,6 +70,8 @@ pub(super) struct AgedRecord<T> {
     pub(super) record: T,
     pub(super) set_at: u64,
     pub(super) is_protected: bool,
+    /// When a [renewal](super::renewals) has last confirmed a tag; 0 without one.
+    pub(super) renewed_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +88,7 @@ impl StoreRecords {
             count: 0,
             withdrawals: Withdrawals::load(loaded),
             linked_without_proof: Vec::new(),
+            tag_keys: HashSet::new(),
             age: 0,
             bounds: BOUNDS,
         };
@@ -101,8 +108,10 @@ impl StoreRecords {
                 Some((repository, tag, TagRecord::decode(value)?))
             });
             if let Some((repository, tag, record)) = tag {
-                let is_protected = stored_protection(value, &record.encode()).unwrap_or(true);
-                records.put_tag(&repository, tag, record).is_protected = is_protected;
+                let fields = record.encode();
+                let aged = records.put_tag(&repository, tag, record);
+                aged.is_protected = stored_protection(value, &fields).unwrap_or(true);
+                aged.renewed_ms = stored_renewal(value, &fields);
             }
         }
         for (key, value) in &loaded.links {
@@ -219,13 +228,25 @@ impl StoreRecords {
         record: TagRecord,
     ) -> &mut AgedRecord<TagRecord> {
         self.age += 1;
+        if self.tag_keys.len() > 2 * self.count {
+            let entries = self.repositories.iter();
+            let keys = entries
+                .flat_map(|(name, it)| it.tags.keys().map(move |tag| id::tag_key(name, tag)));
+            self.tag_keys = keys.collect();
+        }
+        self.tag_keys.insert(id::tag_key(repository, &tag));
         let tags = &mut self
             .repositories
             .entry(repository.clone())
             .or_default()
             .tags;
         self.count += usize::from(!tags.contains_key(&tag));
-        let aged = AgedRecord::replacing(tags.get(&tag), record, self.age);
+        let known = tags.get(&tag);
+        let same = known.filter(|known| known.record.digest == record.digest);
+        let aged = AgedRecord {
+            renewed_ms: same.map_or(0, |same| same.renewed_ms),
+            ..AgedRecord::replacing(known, record, self.age)
+        };
         tags.entry(tag).insert_entry(aged).into_mut()
     }
 
@@ -412,6 +433,7 @@ impl<T> AgedRecord<T> {
             record,
             set_at,
             is_protected: known.is_some_and(|known| known.is_protected),
+            renewed_ms: 0,
         }
     }
 
@@ -422,11 +444,11 @@ impl<T> AgedRecord<T> {
 
 impl AgedRecord<TagRecord> {
     pub(super) fn change(&self, repository: &Repository, tag: &Tag) -> IndexChange {
-        IndexChange::set(
-            IndexTable::Tags,
-            tag_key(repository, tag),
-            with_protection(self.record.encode(), self.is_protected),
-        )
+        let mut value = with_protection(self.record.encode(), self.is_protected);
+        if self.renewed_ms > 0 {
+            value.extend(self.renewed_ms.to_be_bytes());
+        }
+        IndexChange::set(IndexTable::Tags, tag_key(repository, tag), value)
     }
 }
 

@@ -7,8 +7,11 @@
 //!
 //! A host that has never answered may be behind a firewall. Its requests fail at once, unless held content would then be
 //! served. The refusal that a client gets names the cause.
+//!
+//! A registry that accepts connections may still [hang].
 
 mod failure;
+pub(crate) mod hang;
 mod problems;
 mod state;
 
@@ -30,6 +33,8 @@ use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
 use super::{Upstream, timeouts};
 use crate::request::RegistryRequest;
+use crate::status::{MissingHost, RegistryReach};
+use hang::{PROBE_INTERVAL, Silence};
 use state::{ContactState, FailedAttempt};
 
 pub(super) use failure::ConnectCause;
@@ -115,6 +120,57 @@ impl HostContacts {
 
     pub(super) fn is_cut_off(&self) -> bool {
         self.registry.state.lock().is_cut_off()
+    }
+
+    pub(super) fn reach(&self) -> RegistryReach {
+        if self.is_cut_off() {
+            RegistryReach::CutOff
+        } else if self.hangs() {
+            RegistryReach::Hanging
+        } else {
+            RegistryReach::Open
+        }
+    }
+
+    pub(super) fn hangs(&self) -> bool {
+        self.hangs_at().is_some_and(|at| at <= Instant::now())
+    }
+
+    /// When the registry hangs, unless it responds before.
+    pub(super) fn hangs_at(&self) -> Option<Instant> {
+        Some(self.registry.state.lock().silence?.hangs_at())
+    }
+
+    /// Probes the registry if it has not responded to anything since a request was sent. `unanswered` is called for each
+    /// probe without a response.
+    pub(super) fn probe_silence(&self, sent_at: Instant, unanswered: impl Fn() + Send + 'static) {
+        let mut state = self.registry.state.lock();
+        if let Some(silence) = &mut state.silence {
+            silence.needed(Instant::now());
+        } else if state.answered_at().is_none_or(|at| at < sent_at) {
+            state.silence = Some(Silence::since(sent_at));
+            #[allow(
+                clippy::disallowed_methods,
+                reason = "a stopping process must not wait for it, and it ends by itself"
+            )]
+            tokio::spawn(
+                self.registry
+                    .clone()
+                    .probe_while_silent(sent_at, unanswered),
+            );
+        }
+    }
+
+    pub(super) fn missing(&self) -> Option<MissingHost> {
+        let contact = self.failing()?;
+        let is_reported = contact.state.lock().is_reported(Instant::now());
+        match contact.role {
+            HostRole::TokenService => Some(MissingHost::TokenService),
+            HostRole::Storage if is_reported && !contact.was_reached() => {
+                Some(MissingHost::Storage)
+            }
+            HostRole::Storage | HostRole::Registry => None,
+        }
     }
 
     /// How long a request by digest waits for a registry that is probably down.
@@ -283,6 +339,23 @@ impl HostContact {
         }
     }
 
+    /// Ends with the silence that began at `since`. A failed connection ends it too, since that has its own state.
+    async fn probe_while_silent(self: Arc<Self>, since: Instant, unanswered: impl Fn()) {
+        let is_own = |silence: &Silence| silence.began_at() == since;
+        let lasts = || {
+            let silence = self.state.lock().silence.filter(is_own);
+            silence.is_some_and(|it| it.needs_probes(Instant::now()))
+        };
+        while timeout(PROBE_INTERVAL, Box::pin(self.probe()))
+            .await
+            .is_err()
+            && lasts()
+        {
+            unanswered();
+        }
+        self.state.lock().silence.take_if(|silence| is_own(silence));
+    }
+
     async fn probe(&self) {
         let (began_at, request) = (Instant::now(), Request::new(Method::GET, self.url.clone()));
         let Ok(clients) = self.pool.clients() else {
@@ -309,43 +382,13 @@ impl Upstream {
         &self.inner.registry.transport.failures.hosts
     }
 
-    /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
-    pub fn responded_at(&self) -> Option<std::time::Instant> {
-        self.contacts().responded_at().map(Instant::into_std)
-    }
-
-    /// Whether connections to the registry fail after a wait.
-    pub fn is_cut_off(&self) -> bool {
-        self.contacts().is_cut_off()
-    }
-
-    /// Whether no setting names the registry, and it has never answered this node. It may need settings.
-    pub fn is_out_of_reach(&self) -> bool {
-        self.inner.setup.is_unnamed && self.responded_at().is_none()
-    }
-
-    /// Whether a client was refused because of a storage host that has never answered this node.
-    pub fn lacks_storage(&self) -> bool {
-        self.missing_storage().is_some()
-    }
-
-    /// Another node has read from that host.
+    /// Another node has read from the storage host that this one [lacks](MissingHost::Storage).
     pub fn forget_lack_of_storage(&self) {
-        if let Some(contact) = self.missing_storage() {
+        let contacts = self.contacts();
+        if contacts.missing() == Some(MissingHost::Storage)
+            && let Some(contact) = contacts.failing()
+        {
             contact.state.lock().forget_failure();
         }
-    }
-
-    fn missing_storage(&self) -> Option<Arc<HostContact>> {
-        let contact = self.contacts().failing()?;
-        let is_reported = contact.state.lock().is_reported(Instant::now());
-        (is_reported && contact.role == HostRole::Storage && !contact.was_reached())
-            .then_some(contact)
-    }
-
-    /// Whether this node can connect to the registry, but not to its token service. A runtime may have a way there.
-    pub fn lacks_token_service(&self) -> bool {
-        let failing = self.contacts().failing();
-        failing.is_some_and(|contact| contact.role == HostRole::TokenService)
     }
 }

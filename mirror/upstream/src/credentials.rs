@@ -41,7 +41,7 @@ const HELPER_PREFIX: &str = "docker-credential-";
 const TOKEN_USER: &str = "<token>";
 /// What the credentials of Docker Hub are kept under.
 const HUB: &str = "docker.io";
-const HUB_HOSTS: [&str; 3] = ["index.docker.io", "docker.io", "registry-1.docker.io"];
+pub(crate) const HUB_HOSTS: [&str; 3] = ["index.docker.io", "docker.io", "registry-1.docker.io"];
 const HUB_SERVER: &str = "https://index.docker.io/v1/";
 
 /// Where the credentials of one registry come from.

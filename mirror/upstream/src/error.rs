@@ -11,7 +11,7 @@ use std::time::Duration;
 use darner_mirror_limits::upstream::MAX_HEADERS;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::RegistryName;
-use darner_proto::peer::FailureCause;
+use darner_proto::peer::{FailureCause, RegistryOutage};
 use darner_service::pem::PemError;
 use darner_service::text_file::TextFileError;
 use http::StatusCode;
@@ -69,6 +69,10 @@ pub(super) enum UpstreamFault {
     Status(StatusCode),
     #[error("redirected to a storage host that answered {0}")]
     Storage(StatusCode),
+    #[error("answered 404 Not Found also for /v2/, as a gateway without a route to it does")]
+    Unrouted,
+    #[error("is not asked again for this request: {0}")]
+    NotRepeated(FailureCause),
     #[error("is rate limiting this node{}", next_request(*.0))]
     Limited(Duration),
     #[error("cannot be reached, or broke off")]
@@ -176,6 +180,8 @@ impl UpstreamFault {
             | Self::Stalled { .. }
             | Self::Short { .. }
             | Self::StaleCache
+            | Self::Unrouted
+            | Self::NotRepeated(_)
             | Self::Stopping => UpstreamErrorKind::Unavailable,
             Self::Token(fault) if fault.is_refusal() => UpstreamErrorKind::Denied,
             Self::Token(fault) => fault.kind(),
@@ -281,6 +287,7 @@ impl UpstreamFault {
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Limited(wait) => Some(*wait),
+            Self::NotRepeated(FailureCause::RateLimited) => Some(Duration::ZERO),
             Self::Token(fault) => fault.retry_after(),
             _ => None,
         }
@@ -302,7 +309,8 @@ impl UpstreamFault {
     /// Whether the registry or its token service is unreachable or failing.
     pub(super) fn is_unreachable(&self) -> bool {
         match self {
-            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) => true,
+            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) | Self::Unrouted => true,
+            Self::NotRepeated(cause) => cause.outage() == Some(RegistryOutage::Down),
             // A token service that has never answered this node may well answer the runtime.
             Self::Connect(failure) => failure.role != HostRole::TokenService || failure.was_reached,
             Self::Token(fault) => fault.is_unreachable(),
@@ -345,8 +353,10 @@ impl UpstreamFault {
         }
     }
 
-    fn cause(&self) -> FailureCause {
+    pub(super) fn cause(&self) -> FailureCause {
         match self {
+            Self::Unrouted => FailureCause::NO_ROUTE,
+            Self::NotRepeated(cause) => *cause,
             Self::Status(status) | Self::Storage(status) => FailureCause::Status(status.as_u16()),
             Self::Limited(_) => FailureCause::RateLimited,
             Self::Token(fault) => fault.cause(),

@@ -3,26 +3,28 @@
 //! | failure | it binds | its effect |
 //! |---|---|---|
 //! | a connection fails after a wait | the [host](crate::contact) | requests wait only briefly for a connection |
-//! | no answer: five seconds of silence, or a second 5xx | the repository | requests by digest are [overdue](crate::Overdue) sooner |
+//! | no answer: five seconds of silence, or a second 5xx | the repository | requests by digest are [overdue](crate::RequestBudget) sooner |
+//! | no answer, and none to a probe of `/v2/` | the host | all requests are overdue sooner |
+//! | a 404 for `/v2/` | the host | each 404 is [checked](crate::service::gateway) |
 //! | a 429 with `Retry-After` | the repository, method and account | no request for that time, a minute at most |
 //!
 //! Any other status is not remembered. The Hugging Face Hub counts as one repository, and may name five minutes.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use darner_proto::name::RepositoryName;
-use darner_proto::timeouts::SLOW_REGISTRY;
+use darner_proto::timeouts::{HANGING_REGISTRY, SLOW_REGISTRY};
 use http::HeaderMap;
 use http::header::{DATE, RETRY_AFTER};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
+use crate::Access;
 use crate::contact::HostContacts;
 use crate::error::UpstreamFault;
 use crate::metrics::UpstreamRequestKind;
 use crate::quota::RateLimitQuota;
-use crate::{Access, Upstream};
 
 /// Caps `Retry-After`.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(60);
@@ -30,6 +32,8 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(60);
 pub(super) const MAX_HUB_WAIT: Duration = Duration::from_secs(300);
 /// How long a silence is remembered after the last overdue request.
 const SILENCE_TTL: Duration = Duration::from_secs(60);
+/// The wait by digest for a registry that hangs. Such content cannot be outdated, and a pull needs several in turn.
+const HANGING_BY_DIGEST: Duration = Duration::from_millis(30);
 /// Further failures are not remembered.
 const MAX_MARKS: usize = 1000;
 
@@ -38,6 +42,7 @@ pub(super) struct EndpointFailures {
     pub(super) hosts: HostContacts,
     /// When each mark on a repository ends.
     marks: Mutex<HashMap<(String, RepositoryMark), Instant>>,
+    is_unrouted: AtomicBool,
     is_hub: bool,
 }
 
@@ -63,20 +68,52 @@ impl EndpointFailures {
         Self {
             hosts,
             marks: Mutex::default(),
+            is_unrouted: AtomicBool::new(false),
             is_hub,
         }
     }
 
-    /// Completes when a request that is sent now has had its time. A tag always gets the whole time.
+    /// Completes when a request that is sent now has had its time. A tag gets the whole time, unless the registry hangs.
     pub(super) async fn until_overdue(&self, repository: &str, is_tag: bool) {
-        let whole = sleep(SLOW_REGISTRY);
-        if !is_tag && self.is_silent(repository) {
-            sleep(self.hosts.short_wait()).await;
-            if self.is_silent(repository) {
-                return;
-            }
+        let sent_at = Instant::now();
+        let in_hang = async {
+            let wait = if is_tag {
+                HANGING_REGISTRY
+            } else {
+                HANGING_BY_DIGEST
+            };
+            sleep_until(sent_at + wait).await;
+            sleep_until(self.hosts.hangs_at()?).await;
+            self.hosts.hangs().then_some(())
+        };
+        let in_silence = async {
+            sleep_until(sent_at + self.hosts.short_wait()).await;
+            self.is_silent(repository)
+        };
+        tokio::select! {
+            () = sleep_until(sent_at + SLOW_REGISTRY) => {}
+            Some(()) = in_hang => {}
+            true = in_silence, if !is_tag && self.is_silent(repository) => {}
         }
-        whole.await;
+    }
+
+    pub(super) fn is_unrouted(&self) -> bool {
+        self.is_unrouted.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_unrouted(&self, is_unrouted: bool) {
+        self.is_unrouted.store(is_unrouted, Ordering::Relaxed);
+    }
+
+    /// The rest of the longest `Retry-After` for the repository.
+    pub(super) fn limited_for(&self, repository: &str) -> Duration {
+        let marks = self.marks.lock();
+        let ends = marks
+            .iter()
+            .filter(|((marked, mark), _)| marked == repository && *mark != RepositoryMark::Silent)
+            .map(|(_, until)| *until);
+        ends.max()
+            .map_or(Duration::ZERO, |until| until - Instant::now())
     }
 
     pub(super) fn is_silent(&self, repository: &str) -> bool {
@@ -152,36 +189,10 @@ pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
         .ok()
 }
 
-impl Upstream {
-    /// The rest of the longest `Retry-After` that this node has for the repository.
-    pub fn rate_limit_left(&self, repository: &RepositoryName) -> Duration {
-        let transport = &self.inner.registry.transport;
-        let (name, marks) = (
-            transport.origin.repository(repository),
-            transport.failures.marks.lock(),
-        );
-        let ends = marks
-            .iter()
-            .filter(|((marked, mark), _)| *marked == name && *mark != RepositoryMark::Silent)
-            .map(|(_, until)| *until);
-        ends.max()
-            .map_or(Duration::ZERO, |until| until - Instant::now())
-    }
-
-    /// Whether the last request for the repository has got no answer. That may only shorten a wait.
-    /// The hub needs no repository.
-    pub fn is_silent(&self, repository: Option<&RepositoryName>) -> bool {
-        let transport = &self.inner.registry.transport;
-        let repository = repository.map(|name| transport.origin.repository(name));
-        self.is_cut_off()
-            || transport
-                .failures
-                .is_silent(&repository.unwrap_or_default())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
     use crate::tests::registry_without_server;
 

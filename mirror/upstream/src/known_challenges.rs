@@ -6,6 +6,7 @@
 //! A challenge is remembered for an hour. A success without credentials ends that early, and so does a failure of the
 //! token service.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use darner_mirror_limits::cache::LazyCache;
 use darner_proto::name::RepositoryName;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use tokio::time::Instant;
 
 use super::challenge::Challenge;
 use super::error::UpstreamFault;
@@ -191,24 +193,28 @@ impl Upstream {
         contact.is_in_doubt() && renewed.is_err_and(|fault| is_own || fault.unconnected().is_some())
     }
 
-    /// Fails if the repository's token service has an outage for anonymous clients. The new token serves the next look-up.
+    /// Fails if the repository's token service has an outage for anonymous clients, or is overdue for a request by tag or
+    /// by digest. The new token serves the next look-up.
     pub async fn check_token_service(
         &self,
         repository: &RepositoryName,
+        is_tag: bool,
     ) -> Result<(), UpstreamError> {
-        let Endpoint {
-            transport, tokens, ..
-        } = &*self.inner.registry;
-        let checked = match self.challenge_for(Some(repository)).await {
-            Ok(Some(challenge)) => tokens
-                .renew(
-                    transport,
-                    &transport.origin.repository(repository),
-                    &challenge,
-                )
-                .await
-                .map(drop),
-            other => other.map(drop),
+        let transport = &self.inner.registry.transport;
+        let (name, asked_at) = (transport.origin.repository(repository), Instant::now());
+        let checked = tokio::select! {
+            biased;
+            checked = self.renew_anonymous_token(repository) => checked,
+            () = transport.failures.until_overdue(&name, is_tag) => {
+                transport.failures.record_silence(&name);
+                Err(UpstreamFault::Token(Arc::new(UpstreamFault::TimedOut(asked_at.elapsed()))))
+            }
+        };
+        let checked = match checked {
+            Err(UpstreamFault::Token(fault)) if fault.is_missing() => {
+                self.inner.registry.check_route().await
+            }
+            checked => checked,
         };
         match checked {
             Err(fault) if fault.is_unreachable() || fault.is_limit() => {
@@ -216,5 +222,19 @@ impl Upstream {
             }
             _ => Ok(()),
         }
+    }
+
+    async fn renew_anonymous_token(
+        &self,
+        repository: &RepositoryName,
+    ) -> Result<(), UpstreamFault> {
+        let Endpoint {
+            transport, tokens, ..
+        } = &*self.inner.registry;
+        if let Some(challenge) = self.challenge_for(Some(repository)).await? {
+            let name = transport.origin.repository(repository);
+            tokens.renew(transport, &name, &challenge).await?;
+        }
+        Ok(())
     }
 }

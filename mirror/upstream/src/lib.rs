@@ -10,7 +10,8 @@
 //! request, but the task verifies blob digests and the resolver decides access.
 //!
 //! Every request is a [`RegistryRequest`], and passes the layers of one [`service`]. [`failures`] has all that is remembered of
-//! failures, and [`token`] all tokens. [`Overdue`] tells a caller when held content may stand in for an answer.
+//! failures, and [`token`] all tokens. A [`RequestBudget`] bounds the requests for one client, and tells when held content
+//! may stand in for an answer.
 //!
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
 //!
@@ -19,6 +20,7 @@
 //! identity tokens, and reads one page of referrers.
 
 mod body;
+mod budget;
 mod challenge;
 mod clients;
 mod connect;
@@ -43,7 +45,6 @@ mod name_lookup;
 mod of_user;
 mod operator;
 mod origin;
-mod overdue;
 pub mod parts;
 mod properties;
 mod quota;
@@ -54,6 +55,7 @@ mod routes;
 mod service;
 mod setup;
 mod sign_in;
+mod status;
 mod storage_url;
 mod table;
 mod timeouts;
@@ -92,6 +94,7 @@ use table::{RegistryClientFactory, UpstreamTable};
 use wildcard::Wildcard;
 
 pub use body::ByteStream;
+pub use budget::{RequestBudget, Watched};
 pub use content::{BlobBody, FetchedManifest, ManifestHead};
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
@@ -101,7 +104,6 @@ pub use hub::listing::present_name;
 pub use limit::SlotKind;
 pub use lists::ForwardedList;
 pub use of_user::UpstreamOfUser;
-pub use overdue::{Overdue, Watched};
 pub use properties::{RefusalGroup, serves_models};
 pub use referrers::{
     NO_REFERRERS, fallback_tag, lacks_referrers, referrers_subject, referrers_tag,
@@ -110,6 +112,7 @@ pub use refusal::UpstreamRefusal;
 pub use request::{MANIFEST_TYPES, RegistryRequest, RequestedObject};
 pub use setup::UpstreamSetup;
 pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
+pub use status::{MissingHost, RegistryReach, RegistryStatus};
 pub use trust::RuntimeAuthorities;
 pub use tunnel::{OutsideStream, connect_outside};
 pub use url_names::NameInUrl;
@@ -135,6 +138,7 @@ pub struct Upstream {
     bandwidth: Bandwidth,
     storage: StorageUrl,
     has_substitute: bool,
+    budget: Option<RequestBudget>,
 }
 
 struct RegistryClient {
@@ -310,6 +314,7 @@ impl Upstreams {
             bandwidth: self.bandwidth.clone(),
             storage: self.storage.clone(),
             has_substitute: false,
+            budget: None,
         })
     }
 }
@@ -338,9 +343,19 @@ impl Upstream {
         }
     }
 
+    /// The same registry, for requests that count against `budget`, and report to it when they are overdue.
+    #[must_use]
+    pub fn within(&self, budget: &RequestBudget) -> Self {
+        Self {
+            budget: Some(budget.clone()),
+            ..self.clone()
+        }
+    }
+
     fn send(&self, request: RegistryRequest) -> impl Future<Output = RegistryResult> {
         let sending = self.inner.service.send(RegistryRequest {
             has_substitute: self.has_substitute,
+            budget: self.budget.clone(),
             ..request
         });
         let sending = self.inner.registry.stop.run_until_cancelled(sending);

@@ -33,7 +33,7 @@ impl Upstream {
         request: RegistryRequest,
         deadline: Instant,
     ) -> Result<ForwardedList, UpstreamError> {
-        let (head_start, wait) = if self.is_silent(Some(&request.repository)) {
+        let (head_start, wait) = if self.status(Some(&request.repository)).is_silent {
             let short = self.inner.registry.transport.failures.hosts.short_wait();
             (short, short)
         } else {

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use darner_mirror_limits::upstream::MAX_NAMED_HOSTS;
-use darner_proto::figures::failed_reads::FailedReads;
+use darner_proto::figures::failed_reads::{FailedReads, MIN_FAILED_READS};
 use darner_proto::figures::{FailedRead, Figures, MAX_REGISTRY, UpstreamFigures};
 use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
@@ -67,6 +67,8 @@ struct RegistryReport {
     failed: FailedReads,
     /// Whether the last failed read got no connection.
     lacks_connection: bool,
+    /// The reads of blobs alone, with the last error. Manifests may work while the storage fails.
+    failed_downloads: (FailedReads, String),
 }
 
 /// The counters as one registry sees them.
@@ -192,6 +194,20 @@ impl UpstreamMetrics {
         (!texts.is_empty()).then(|| texts.join(". "))
     }
 
+    /// The registries that answer for manifests, and do not deliver blobs.
+    fn storage_problem(&self) -> Option<String> {
+        let reports = self.reports.lock();
+        let texts = Vec::from_iter(reports.iter().filter_map(|(registry, report)| {
+            let (downloads, error) = &report.failed_downloads;
+            let is_problem =
+                downloads.at(now_ms()).is_failing() && !report.failed.at(now_ms()).is_failing();
+            is_problem.then(|| {
+                format!("downloads of layers fail: {registry} {error}. Check its blob storage")
+            })
+        }));
+        (!texts.is_empty()).then(|| texts.join(". "))
+    }
+
     fn read(&self, figures: &mut Figures) {
         let now = unix_time();
         for (registry, report) in self.reports.lock().iter() {
@@ -276,6 +292,12 @@ impl Upstreams {
     pub fn watch_reads(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
         let metrics = self.factory.metrics.clone();
         move || metrics.problem()
+    }
+
+    /// The check for the health of a node that reads blobs.
+    pub fn watch_downloads(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
+        let metrics = self.factory.metrics.clone();
+        move || metrics.storage_problem()
     }
 }
 
@@ -369,6 +391,10 @@ impl PerRegistryMetrics {
         registry: &RegistryName,
         fault: UpstreamFault,
     ) -> UpstreamError {
+        // The request that has failed was counted.
+        if matches!(fault, UpstreamFault::NotRepeated(_)) {
+            return UpstreamError::new(registry, fault);
+        }
         self.error(fault.kind());
         // Clients ask for missing and for private images all day.
         let is_routine = match fault.kind() {
@@ -387,21 +413,59 @@ impl PerRegistryMetrics {
         let lacks_connection = matches!(fault, UpstreamFault::Connect(_));
         let error = UpstreamError::new(registry, fault);
         if !is_routine {
-            let failed = FailedRead {
-                message: with_causes(&error),
-                at_ms: now_ms(),
-            };
-            let is_known = self.known_as.get().is_some();
             self.report(|report| {
-                report.figures.errors += u64::from(is_known);
-                report
-                    .failed
-                    .add(u64::from(is_known && !is_of_one_image), failed.at_ms);
+                self.add_failure(report, &error, !is_of_one_image);
                 report.lacks_connection = lacks_connection;
-                report.figures.last_error = Some(failed);
             });
         }
         error
+    }
+
+    /// Reports a request that has had its time. It may go on for minutes, which operators should not have to wait for.
+    pub(super) fn unanswered(&self, registry: &RegistryPattern, waited: Duration) {
+        let error = UpstreamError::new(registry, UpstreamFault::TimedOut(waited));
+        self.report(|report| self.add_failure(report, &error, true));
+    }
+
+    fn add_failure(
+        &self,
+        report: &mut RegistryReport,
+        error: &UpstreamError,
+        is_of_registry: bool,
+    ) {
+        let (is_known, at_ms) = (self.known_as.get().is_some(), now_ms());
+        report.figures.errors += u64::from(is_known);
+        report
+            .failed
+            .add(u64::from(is_known && is_of_registry), at_ms);
+        report.figures.last_error = Some(FailedRead {
+            message: with_causes(error),
+            at_ms,
+        });
+    }
+
+    pub(super) fn downloaded(&self) {
+        self.report(|report| report.failed_downloads.0 = FailedReads::default());
+    }
+
+    /// Rate limits and failed connections have their own reports.
+    pub(super) fn failed_download(&self, fault: &UpstreamFault) {
+        if (fault.is_transient() || fault.is_timed_out()) && fault.unconnected().is_none() {
+            self.add_failed_downloads(1, fault);
+        }
+    }
+
+    /// One download that waits this long is no chance.
+    pub(super) fn silent_download(&self, waited: Duration) {
+        self.add_failed_downloads(MIN_FAILED_READS, &UpstreamFault::TimedOut(waited));
+    }
+
+    fn add_failed_downloads(&self, count: u64, fault: &UpstreamFault) {
+        self.report(|report| {
+            let (downloads, error) = &mut report.failed_downloads;
+            downloads.add(count, now_ms());
+            *error = with_causes(fault);
+        });
     }
 
     pub(super) fn rate_limited(&self) {
@@ -468,6 +532,7 @@ impl PerRegistryMetrics {
                 quota_expires: None,
                 failed: FailedReads::default(),
                 lacks_connection: false,
+                failed_downloads: Default::default(),
             };
             change(&mut report);
             reports.insert(name.clone(), report);

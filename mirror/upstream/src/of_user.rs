@@ -41,6 +41,7 @@ impl UpstreamOfUser {
         Ok(Self(Upstream {
             storage: Default::default(),
             has_substitute: false,
+            budget: None,
             inner: Arc::new(factory.inner(name, setup, None, counts)?),
             bandwidth: Bandwidth::default(),
         }))

@@ -134,7 +134,7 @@ impl Upstream {
         let wait = match &last {
             // Reading the credentials may run a helper, which is too slow for every request.
             Some(last) if last.is_valid() => return Ok(Some(last.header.clone())),
-            Some(_) if self.is_silent(Some(repository)) => {
+            Some(_) if self.status(Some(repository)).is_silent => {
                 registry.transport.failures.hosts.short_wait()
             }
             // The last header needs time for a request of its own.

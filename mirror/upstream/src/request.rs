@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use url::Url;
 
 use crate::body::UpstreamBody;
+use crate::budget::{RequestBudget, RequestSender};
 use crate::content::FetchedManifest;
 use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
@@ -51,6 +52,8 @@ pub struct RegistryRequest {
     pub(crate) is_verbatim: bool,
     /// Whether a failure would be answered with held content. Then even a host that has never answered is tried again.
     pub(crate) has_substitute: bool,
+    /// `None` for work that no request of a client waits for, and for downloads.
+    pub(crate) budget: Option<RequestBudget>,
     /// Set by the layer for authentication.
     pub(crate) authorization: HostAuthHeaders,
 }
@@ -146,6 +149,7 @@ impl RegistryRequest {
             download: None,
             is_verbatim: false,
             has_substitute: false,
+            budget: None,
             authorization: HostAuthHeaders::default(),
         }
     }
@@ -218,6 +222,41 @@ impl RegistryRequest {
         )
     }
 
+    pub(crate) fn report_overdue(&self) {
+        if let Some(budget) = &self.budget {
+            budget.report_overdue();
+        }
+    }
+
+    /// The budget that this request counts against. Blobs keep their own waits, a cache has its own fallback, and one
+    /// manifest of the hub takes many requests.
+    pub(crate) fn counted_at(&self, endpoint: &Endpoint) -> Option<&RequestBudget> {
+        self.budget.as_ref().filter(|_| {
+            self.kind() == UpstreamRequestKind::Manifest
+                && !endpoint.is_cache
+                && endpoint.transport.hub.is_none()
+        })
+    }
+
+    /// Fails if the registry has just failed such a request, and the budget allows no other.
+    pub(crate) fn admit(&self, endpoint: &Endpoint) -> Result<(), UpstreamFault> {
+        let admit = |budget: &RequestBudget| budget.attempts().admit(self.sender());
+        let admitted = self.counted_at(endpoint).map_or(Ok(()), admit);
+        admitted.map_err(UpstreamFault::NotRepeated)
+    }
+
+    pub(crate) fn sender(&self) -> RequestSender {
+        match self.account {
+            RequestAccount::Node(Access::Configured) => RequestSender::Account,
+            _ if self.headers.contains_key(AUTHORIZATION) => RequestSender::Account,
+            _ => RequestSender::Anonymous,
+        }
+    }
+
+    pub(crate) fn reads_blob(&self) -> bool {
+        self.kind() == UpstreamRequestKind::Blob && !self.is_head
+    }
+
     pub(crate) fn is_background(&self) -> bool {
         self.download
             .as_ref()
@@ -229,9 +268,7 @@ impl RegistryRequest {
         let length = validate::requested_range(&self.headers).map(|range| range.end - range.start);
         let download = self.download.as_ref();
         let size = download.map(|one| one.size).or(length);
-        let is_bulk = self.kind() == UpstreamRequestKind::Blob
-            && !self.is_head
-            && length.is_none_or(|length| length > SHORT_RANGE);
+        let is_bulk = self.reads_blob() && length.is_none_or(|length| length > SHORT_RANGE);
         is_bulk.then(|| DownloadRequest {
             priority: download.map(|one| one.priority.clone()).unwrap_or_default(),
             kind: size.map_or(SlotKind::Large, SlotKind::of_size),

@@ -5,8 +5,9 @@
 //! | [`failover`] | tries the registry's caches, then the registry |
 //! | [`account`] | reads public content with the operator's account under a rate limit |
 //! | [`validation`] | checks the response; falls back from `HEAD` to `GET`, and from a range to the whole blob |
-//! | [`retry`] | repeats a request after a transient failure |
+//! | [`retry`] | repeats a request after a transient failure, within its [budget](crate::RequestBudget) |
 //! | [`slots`] | waits for a connection slot, and then times the registry |
+//! | [`gateway`] | tells a gateway without a route from a missing name |
 //! | [`authentication`] | answers challenges |
 //! | [`redirects`] | follows redirects, and gives each host only its own credentials |
 //!
@@ -16,6 +17,7 @@ mod account;
 mod auth_steps;
 mod authentication;
 mod failover;
+pub(crate) mod gateway;
 pub(crate) mod redirects;
 pub(crate) mod retry;
 mod slots;
@@ -56,6 +58,7 @@ impl RegistryService {
             .layer(layer(endpoint.clone(), validation::send))
             .layer(layer(endpoint.clone(), retry::send))
             .layer(layer(endpoint.clone(), slots::send))
+            .layer(layer(endpoint.clone(), gateway::send))
             .layer(layer(endpoint.clone(), authentication::send))
             .service(Self::from_fn(endpoint.clone(), redirects::send))
     }

@@ -11,6 +11,7 @@ mod large_blobs;
 mod logins;
 mod manifests;
 mod mirrors;
+mod outages;
 mod replaced;
 mod wildcards;
 

@@ -196,8 +196,10 @@ impl RegistryTransport {
         self.counts.request(&method, kind, status);
         let response = answer.map_err(|error| contact.failed(sent_at, self.failed(error, home)))?;
         contact.answered(sent_at);
-        self.counts
-            .responded(kind, response.url().path(), response.status());
+        if response.status() != StatusCode::NOT_FOUND || !self.failures.is_unrouted() {
+            self.counts
+                .responded(kind, response.url().path(), response.status());
+        }
         if self.origin.owns(response.url())
             && let Some(quota) = RateLimitQuota::of(response.headers())
         {

@@ -40,7 +40,7 @@ struct OperatorAdmission<'a> {
 impl Drop for OperatorAdmission<'_> {
     fn drop(&mut self) {
         let upstream = self.upstreams.get(self.name);
-        if upstream.is_some_and(|it| !it.is_out_of_reach()) {
+        if upstream.is_some_and(|it| !it.status(None).is_out_of_reach) {
             self.upstreams.admit_local(self.name);
         }
         let mut on_trial = self.unnamed.on_trial.lock();

@@ -158,6 +158,7 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
             target: ResolveTarget::Manifest(image.tag.parse()?),
             mode: ResolveMode::Held,
             backoff: MAX_BACKOFF,
+            attempts: None,
         };
         let resolve = Bytes::from(wire::ResolveRequest::from(&resolve).encode_to_vec());
         for member in &members {

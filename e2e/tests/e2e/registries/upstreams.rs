@@ -114,14 +114,14 @@ fn a_throttled_name_costs_few_requests_and_shows_in_metrics() {
             // Never 429, which clients would retry aggressively.
             ensure!(response.status == 503, "{}", response.describe());
         }
-        // Some registries limit `HEAD` alone. For each of three clients, the seed and the mirror send up to four requests, three times.
+        // Some registries limit `HEAD` alone. Each of the three clients has a budget of eight requests.
         let requests = upstream.request_log().requests();
         let requests: Vec<_> = requests
             .iter()
             .map(|request| request.method.as_str())
             .collect();
         ensure!(
-            requests.starts_with(&["HEAD", "GET"]) && requests.len() <= 3 * 3 * 2 * 4,
+            requests.starts_with(&["HEAD", "GET"]) && requests.len() <= 3 * 8,
             "{}",
             upstream.request_log().describe()
         );

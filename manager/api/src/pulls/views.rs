@@ -119,14 +119,25 @@ fn explanation(record: &PullRecord) -> String {
         format!("; {amount} came from {}", source_text(source))
     });
     format!(
-        "{start}{}{}.{}",
+        "{start}{}{}.{}{}",
         wait.unwrap_or_default(),
         source.unwrap_or_default(),
+        resolution_text(&record.resolution),
         record
             .fast_unpack
             .as_ref()
             .map(unpack_text)
             .unwrap_or_default()
+    )
+}
+
+/// Only a stale answer is news to a user whose pull has worked.
+fn resolution_text(resolution: &str) -> String {
+    if !resolution.starts_with("stale_") {
+        return String::new();
+    }
+    format!(
+        " The registry did not confirm the image, so the last known one was served ({resolution})."
     )
 }
 

@@ -138,7 +138,8 @@ impl World {
             .unwrap();
         let resolved = runtime.block_on(async {
             let began_at = Instant::now();
-            let resolved = Resolution::new(facts, &sources).run().await;
+            let budget = RequestBudget::until(began_at + DEADLINE);
+            let (resolved, _) = Resolution::new(facts, &sources, &budget).run().await;
             assert!(matches!(resolved, Resolved::Failed(_)) || began_at.elapsed() < DEADLINE);
             resolved
         });
@@ -169,11 +170,7 @@ impl WorldSources {
         needs.push(need);
         let silent = Answer::Outage(FailureCause::TimedOut);
         Box::pin(async move {
-            if need == Need::Own && self.world.own == silent && self.world.failed_login.is_none() {
-                sleep(timeouts::SLOW_REGISTRY).await;
-                darner_mirror_upstream::Overdue::report();
-                sleep(DEADLINE - timeouts::SLOW_REGISTRY).await;
-            } else if need == Need::AnonymousRequest && self.world.anonymous == silent {
+            if need == Need::AnonymousRequest && self.world.anonymous == silent {
                 sleep(timeouts::SLOW_REGISTRY).await;
             }
             value
@@ -186,8 +183,16 @@ impl AnswerSources for WorldSources {
         self.give(Need::LookUp, self.world.shared())
     }
 
-    fn ask(&self) -> BoxFuture<'_, OwnReply> {
-        self.give(Need::Own, self.world.own())
+    fn ask(&self, budget: RequestBudget) -> BoxFuture<'_, OwnReply> {
+        let (world, reply) = (self.world, self.give(Need::Own, self.world.own()));
+        Box::pin(async move {
+            if world.own == Answer::Outage(FailureCause::TimedOut) && world.failed_login.is_none() {
+                sleep(timeouts::SLOW_REGISTRY).await;
+                budget.report_overdue();
+                sleep(DEADLINE - timeouts::SLOW_REGISTRY).await;
+            }
+            reply.await
+        })
     }
 
     fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>> {

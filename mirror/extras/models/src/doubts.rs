@@ -147,7 +147,7 @@ impl ModelCall<'_> {
     async fn verdict(&self, request: &ModelRequest) -> HubVerdict {
         let silent = &self.models.doubts.silent;
         // The hub gets a request that wants more first, and has just failed it.
-        if request.wants_more || self.hub.is_silent(None) || silent.contains_key(&()) {
+        if request.wants_more || self.hub.status(None).is_silent || silent.contains_key(&()) {
             return HubVerdict::Unavailable;
         }
         let token = self.authorization().cloned();

@@ -288,7 +288,7 @@ impl ModelCall<'_> {
             }
         };
         let in_outage = async {
-            let is_slow = !self.hub.is_silent(None)
+            let is_slow = !self.hub.status(None).is_silent
                 && matches!(
                     request.object,
                     ModelObject::Tree { .. } | ModelObject::Paths(_)
@@ -422,7 +422,7 @@ impl ModelCall<'_> {
         }
         // The hub names all files in one call, where its list takes many.
         if !request.wants_more
-            && !self.hub.is_silent(None)
+            && !self.hub.status(None).is_silent
             && let Ok(answer) = timeout(SLOW_CALL_TIMEOUT, self.pass(None).boxed()).await
             && answer.status().as_u16() < 400
         {

@@ -60,6 +60,8 @@ pub(crate) struct RequestSummary {
     pub(crate) waits: NamedWaits,
     pub(crate) layer: Option<LayerRead>,
     pub(crate) problem: Option<(PullProblem, String)>,
+    /// Empty until the name is resolved.
+    pub(crate) resolution: &'static str,
     pub(crate) is_answered: bool,
 }
 

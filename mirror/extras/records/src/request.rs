@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use darner_mirror_content::Descriptor;
 use darner_mirror_content::held_manifest::HeldManifest;
 use darner_mirror_content::observer::{ObservedRequest, PullClient, PullObserver, PullTarget};
+use darner_mirror_content::{Descriptor, ResolutionReason};
 use darner_mirror_download::waits::Bottleneck;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{
@@ -167,6 +167,10 @@ impl ObservedRequest for PullRequest {
             let grouping = &mut self.recorder.0.state.lock().grouping;
             grouping.resolved(pull, repository, is_private, listing);
         }
+    }
+
+    fn explain(&self, reason: ResolutionReason) {
+        self.open.lock().summary.resolution = reason.as_str();
     }
 
     fn read(&self, layer: &Descriptor, ranges: &[Range<u64>]) {

@@ -43,16 +43,16 @@ impl RegistryFront {
         let repository = &call.request.repository;
         let imported = self
             .content
-            .imported_referrers(repository, subject, call.deadline);
+            .imported_referrers(repository, subject, call.deadline());
         if let Some(imported) = imported.await {
             let lost = |_| call.unavailable("no node has delivered an imported referrer");
             return call.list(imported.map_err(lost)?, HeaderMap::new(), None);
         }
         let held = async { self.held_referrers(call, subject).await.map(Ok) };
-        match Watched::new(self.referrers(call, subject))
-            .or_substitute(held)
-            .await
-        {
+        let list = Watched::new(call.budget, |budget| async move {
+            self.referrers(&call.within(&budget), subject).await
+        });
+        match list.or_substitute(held).await {
             Ok(reply) if is_stale(&reply) => Ok(reply),
             Ok(reply) => self.learn_from(call, subject, reply).await,
             Err(refusal) if refusal.status.is_client_error() => Err(refusal),
@@ -110,7 +110,7 @@ impl RegistryFront {
         let (repository, query) = (&call.request.repository, &call.request.query);
         let query = Digest::sha256(query.as_deref().unwrap_or_default().as_bytes());
         let (key, seen) = ((repository.clone(), *subject, query), Digest::sha256(&list));
-        let deadline = call.deadline.min(Instant::now() + CLUSTER_TIMEOUT);
+        let deadline = call.deadline().min(Instant::now() + CLUSTER_TIMEOUT);
         let is_anonymous = !call.headers.contains_key(header::AUTHORIZATION);
         if self.seen_referrers.0.get(&key).await != Some(seen)
             && self

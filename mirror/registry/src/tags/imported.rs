@@ -92,10 +92,11 @@ impl RegistryFront {
             query: to_query(&page.for_registry),
             ..call.request.clone()
         };
+        let deadline = call.deadline().min(Instant::now() + SLOW_REGISTRY);
         let call = RegistryCall {
             request: &request,
             method: &Method::GET,
-            deadline: call.deadline.min(Instant::now() + SLOW_REGISTRY),
+            budget: &call.budget.with_deadline(deadline),
             pull: None,
             ..*call
         };

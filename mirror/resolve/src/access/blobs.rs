@@ -11,7 +11,8 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use darner_mirror_store::LinkRecord;
 use darner_mirror_upstream::{
-    ForwardedResponse, Upstream, UpstreamError, content_length, content_range, is_web_page,
+    ForwardedResponse, RequestBudget, Upstream, UpstreamError, content_length, content_range,
+    is_web_page,
 };
 use darner_proto::digest::Digest;
 use darner_proto::peer::FailureCause;
@@ -28,25 +29,32 @@ impl AccessChecker {
     /// The check goes on when the client has left, so a slow registry is asked once.
     pub(super) async fn ask_for_blob(
         &self,
-        upstream: Upstream,
+        upstream: &Upstream,
         request: AccessRequest,
         digest: Digest,
+        budget: &RequestBudget,
     ) -> OwnAnswer {
         let Some(key) = self.key(&request) else {
             // Only a challenge is of use: a success without credentials means that the blob is public.
-            let response = self.request_blob(&upstream, &request, Some(0..1)).await;
+            let response = self
+                .request_blob(&upstream.within(budget), &request, Some(0..1))
+                .await;
             let answer = self.successful(&request, response, now_ms()).await;
             return answer.err().unwrap_or(OwnAnswer::Undescribed);
         };
-        let checker = self.clone();
-        let check = async move {
-            let known = checker.check_blob(&upstream, &request, digest).await;
+        let (checker, upstream) = (self.clone(), upstream.clone());
+        let check = |budget: RequestBudget| async move {
+            let known = checker
+                .check_blob(&upstream.within(&budget), &request, digest)
+                .await;
             known.map_or_else(
                 |other| other,
                 |known| OwnAnswer::Granted(GrantedContent::recorded(request, known)),
             )
         };
-        self.blob_checks.join_any((key, digest), check).await
+        self.blob_checks
+            .join_any((key, digest), budget, check)
+            .await
     }
 
     /// The size that a manifest states for the blob, if upstream has just sent this client content of the repository.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::LinkRecord;
 use darner_mirror_upstream::{
-    ForwardedResponse, RegistryRequest, UpstreamError, UpstreamRefusal, Upstreams,
+    ForwardedResponse, RegistryRequest, RequestBudget, UpstreamError, UpstreamRefusal, Upstreams,
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
@@ -153,7 +153,7 @@ impl AccessChecker {
     }
 
     /// Upstream's answer to the request, or that of an earlier one under a grant. It waits as long as upstream takes.
-    pub async fn ask(&self, request: AccessRequest) -> OwnAnswer {
+    pub async fn ask(&self, request: AccessRequest, budget: &RequestBudget) -> OwnAnswer {
         if let Some(known) = self.under_grant(&request) {
             return OwnAnswer::Granted(GrantedContent::recorded(request, known));
         }
@@ -161,8 +161,13 @@ impl AccessChecker {
             return OwnAnswer::Outage(FailureCause::Other);
         };
         match request.target {
-            ResolveTarget::Manifest(_) => self.ask_for_manifest(&upstream, request).await,
-            ResolveTarget::Blob(digest) => self.ask_for_blob(upstream, request, digest).await,
+            ResolveTarget::Manifest(_) => {
+                self.ask_for_manifest(&upstream.within(budget), request)
+                    .await
+            }
+            ResolveTarget::Blob(digest) => {
+                self.ask_for_blob(&upstream, request, digest, budget).await
+            }
         }
     }
 
@@ -335,6 +340,12 @@ impl AccessChecker {
         response: Result<ForwardedResponse, UpstreamError>,
         requested_ms: u64,
     ) -> Result<ForwardedResponse, OwnAnswer> {
+        let response = match response {
+            Ok(response) if response.status() == StatusCode::NOT_FOUND => {
+                self.check_route(request).await.map(|()| response)
+            }
+            response => response,
+        };
         let (cause, error) = match response {
             Ok(response) if response.status().is_success() => return Ok(response),
             Ok(response) if response.is_refusal() => {
@@ -355,6 +366,17 @@ impl AccessChecker {
         };
         tracing::warn!(source = %request.repository, %error, "cannot ask upstream whether a client has access");
         Err(OwnAnswer::Outage(cause))
+    }
+
+    /// A 404 for known content would end its grants, so it must be the registry's own.
+    async fn check_route(&self, request: &AccessRequest) -> Result<(), UpstreamError> {
+        let known = self.known(&request.repository, &request.target);
+        match self.upstreams.get(&request.repository.registry) {
+            Some(upstream) if known.is_some_and(|it| !self.is_withdrawn(request, it.digest)) => {
+                Box::pin(upstream.check_route()).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// A refusal of unknown content revokes nothing unless it is a 401: clients request signatures and tags that do not

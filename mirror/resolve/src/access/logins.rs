@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::{LoginFailure, RegistryAccount, Upstream};
+use darner_mirror_upstream::{LoginFailure, RegistryAccount, RequestBudget, Upstream};
 use darner_proto::name::Repository;
 use darner_proto::timeouts;
 use darner_service::shutdown::ProcessShutdown;
@@ -112,13 +112,13 @@ impl ClientLogins {
         }
     }
 
-    /// The `Authorization` header for the registry. A slow sign-in goes on after `deadline`, and costs a pull one wait.
+    /// The `Authorization` header for the registry. A slow sign-in goes on after the deadline, and costs a pull one wait.
     pub async fn authorization(
         &self,
         upstream: &Upstream,
         (repository, login): (&Repository, &ClientLogin),
         resolves_name: bool,
-        deadline: Instant,
+        budget: &RequestBudget,
     ) -> LoginOutcome {
         let (key, now) = (login.key(repository), Instant::now());
         if let Some(session) = self.sessions.get(&key).await
@@ -131,13 +131,22 @@ impl ClientLogins {
             .running_before(&key, now)
             .filter(|_| !resolves_name);
         let waited = running.map_or(Duration::ZERO, |(began_at, _)| now - began_at);
-        let sign_in = self.sign_in(upstream.clone(), key.clone(), login.account.clone());
+        let sign_in = |budget: RequestBudget| {
+            self.sign_in(
+                upstream.within(&budget),
+                login.key(repository),
+                login.account.clone(),
+            )
+        };
         // An old sign-in may hang on a connection that an outage has cut, so a new pull does not wait for it.
         let flight = match now.checked_sub(timeouts::SLOW_REGISTRY) {
-            Some(since) if resolves_name => self.sign_ins.join(key, since, Duration::ZERO, sign_in),
-            _ => self.sign_ins.join_any(key, sign_in),
+            Some(since) if resolves_name => {
+                self.sign_ins
+                    .join((key, since), Duration::ZERO, budget, sign_in)
+            }
+            _ => self.sign_ins.join_any(key, budget, sign_in),
         };
-        let outcome = timeout_at(deadline - waited, flight).await;
+        let outcome = timeout_at(budget.deadline() - waited, flight).await;
         outcome.unwrap_or(Err(LoginFailure::Slow))
     }
 

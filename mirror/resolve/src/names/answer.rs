@@ -39,6 +39,17 @@ pub enum RefusalKind {
     Repository,
 }
 
+impl LookupAnswer {
+    /// How the registry has failed the look-up, whether there is a stale answer or not.
+    pub fn failure(&self) -> Option<FailureCause> {
+        match self {
+            Self::Found(found) => found.outage,
+            Self::Unavailable(failure) => Some(failure.cause),
+            Self::Refused(_) | Self::Removed(_) => None,
+        }
+    }
+}
+
 impl From<RefusalKind> for LookupAnswer {
     fn from(kind: RefusalKind) -> Self {
         Self::Refused(LookupRefusal {
@@ -68,6 +79,8 @@ pub struct PublicContent {
     pub from: ServedFrom,
     /// Milliseconds since upstream confirmed it.
     pub age_ms: u64,
+    /// Milliseconds since a renewal found that the tag and this digest still exist.
+    pub renewed_age_ms: Option<u64>,
     /// Milliseconds for which the repository still counts as public.
     pub public_ms: u64,
     /// Beyond its freshness time; upstream cannot be asked, or no longer has it.
@@ -88,11 +101,17 @@ impl PublicContent {
             content: Bytes::new(),
             from,
             age_ms,
+            renewed_age_ms: None,
             public_ms: freshness::public_left(age_ms, false),
             stale: false,
             outage: None,
             unchallenged: false,
         }
+    }
+
+    /// Milliseconds since upstream last had it, for a pull or for a renewal.
+    pub(super) fn seen_age_ms(&self) -> u64 {
+        self.age_ms.min(self.renewed_age_ms.unwrap_or(u64::MAX))
     }
 
     pub(super) fn with_manifest(self, media_type: String, content: Bytes) -> Self {
@@ -115,6 +134,8 @@ impl From<LookupAnswer> for ResolveReply {
                 age_ms: found.age_ms,
                 public_ms: found.public_ms,
                 stale: found.stale,
+                outage: found.outage,
+                renewed_age_ms: found.renewed_age_ms,
                 fresh_by_default: true,
                 unchallenged: found.unchallenged,
                 content: found.content.into(),
@@ -131,14 +152,6 @@ impl From<LookupAnswer> for ResolveReply {
             },
         }
     }
-}
-
-/// Whether the failure is that of a registry that is down, and not a rate limit or an odd response.
-pub fn is_down(cause: FailureCause) -> bool {
-    matches!(
-        cause,
-        FailureCause::Unreachable | FailureCause::TimedOut | FailureCause::Status(500..)
-    )
 }
 
 /// The digest that `target` names, if it names one.
@@ -191,7 +204,8 @@ pub(super) fn accept(
         public_ms: found.public_ms,
         // A mirror is asked about a tag only while upstream is unreachable.
         stale: found.stale || !is_seed && digest_of(target).is_none(),
-        outage: None,
+        outage: found.outage.filter(|_| is_seed),
+        renewed_age_ms: found.renewed_age_ms,
         unchallenged: found.unchallenged,
     }))
 }
@@ -204,6 +218,8 @@ mod tests {
 
     fn reply(content: &[u8], size: u64) -> ResolveReply {
         ResolveReply::Found(Resolved {
+            outage: None,
+            renewed_age_ms: None,
             digest: Digest::sha256(content),
             media_type: "application/x".to_owned(),
             size,

@@ -11,7 +11,7 @@
 use std::hash::Hash;
 use std::time::Duration;
 
-use darner_mirror_upstream::Watched;
+use darner_mirror_upstream::RequestBudget;
 use tokio::time::{Instant, sleep};
 
 use super::answer::{LookupAnswer, PublicContent, RefusalKind};
@@ -28,19 +28,20 @@ pub(super) async fn join<K, F>(
     flights: &Flights<K, LookupAnswer>,
     (key, since): (K, Instant),
     (pacing, may_be_old): (Duration, bool),
-    run: impl FnOnce() -> F,
+    budget: &RequestBudget,
+    run: impl FnOnce(RequestBudget) -> F,
 ) -> LookupAnswer
 where
     K: Hash + Eq + Clone + Send + 'static,
     F: Future<Output = LookupAnswer> + Send + 'static,
 {
     let earlier = flights.running_before(&key, since);
-    let start = || flights.join(key, since, pacing, run());
+    let start = || flights.join((key, since), pacing, budget, run);
     let Some((_, earlier)) = earlier else {
         return start().await;
     };
     if may_be_old && !earlier.is_overdue() {
-        let answer = earlier.clone().await;
+        let answer = earlier.clone().reporting_to(budget).await;
         let is_missing = match &answer {
             LookupAnswer::Refused(refusal) => refusal.kind == RefusalKind::NotFound,
             answer => matches!(answer, LookupAnswer::Removed(_)),
@@ -54,7 +55,7 @@ where
     let of_earlier = async {
         // The caller's own look-up is quick if an outage has just ended.
         sleep(UPSTREAM_PACING).await;
-        match Watched::new(earlier.clone().into_future()).finish().await {
+        match earlier.clone().await {
             _ if !earlier.is_overdue() => None,
             LookupAnswer::Found(found) if !may_be_old => Some(LookupAnswer::Found(PublicContent {
                 stale: true,

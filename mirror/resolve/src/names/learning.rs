@@ -1,14 +1,16 @@
-//! Has registries confirm the images that the container runtime holds. Each manifest costs the cluster one `GET`, which
-//! proves that it is public. Renewals take `HEAD` requests, which no registry counts as pulls.
+//! Has registries confirm the images that the container runtime has pulled without this node.
+//!
+//! A manifest is public once the registry has sent it, which costs the cluster one `GET`. Docker Hub counts that as a pull. So at a
+//! registry with `public_registry`, a `HEAD` is enough for a manifest that containerd has labelled with the repository.
 
 use bytes::Bytes;
 use darner_mirror_upstream::declared_media_type;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
-use darner_proto::oci::{ImageName, Manifest};
+use darner_proto::oci::Manifest;
 use darner_proto::peer::ResolveTarget;
 
-use super::{Asker, LookupAnswer, Resolver, children};
+use super::{Asker, HeldName, LookupAnswer, RenewalOutcome, Resolver, background_budget, children};
 
 /// The result of a question about an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,78 +24,136 @@ pub enum LearnImageOutcome {
     Unanswered,
 }
 
+/// A manifest or an index in the runtime's folder.
+#[derive(Debug)]
+pub struct RuntimeManifest {
+    pub digest: Digest,
+    pub bytes: Bytes,
+    /// When the runtime wrote the file, in Unix milliseconds.
+    pub pulled_ms: u64,
+    /// The runtime has labelled it with the repository, and it is neither imported nor known as private.
+    pub is_from_repository: bool,
+}
+
+impl From<RenewalOutcome> for LearnImageOutcome {
+    fn from(outcome: RenewalOutcome) -> Self {
+        match outcome {
+            RenewalOutcome::Exists(_) => Self::Public,
+            RenewalOutcome::Refused => Self::NotPublic,
+            RenewalOutcome::Unanswered => Self::Unanswered,
+        }
+    }
+}
+
+impl RuntimeManifest {
+    fn named(&self, repository: &Repository, reference: Reference) -> HeldName {
+        HeldName {
+            repository: repository.clone(),
+            reference,
+            digest: self.digest,
+            pulled_ms: self.pulled_ms,
+        }
+    }
+}
+
 impl Resolver {
-    /// Records that the image with this `manifest` is part of a repository, if the registry has sent that manifest and still
-    /// has its configuration there. That says nothing about its layers.
+    /// Records that an image is part of a repository, if the registry has its manifest and its configuration there. That says
+    /// nothing about its layers.
     pub async fn learn_image(
         &self,
         repository: &Repository,
-        digest: &Digest,
-        manifest: &Bytes,
+        manifest: &RuntimeManifest,
     ) -> LearnImageOutcome {
-        let records = &self.nodes.records;
-        let is_mirrored = records.upstreams.has(&repository.registry);
-        let Some(config) = children::config(manifest).filter(|_| is_mirrored) else {
+        let is_mirrored = self.nodes.records.upstreams.has(&repository.registry);
+        let Some(config) = children::config(&manifest.bytes).filter(|_| is_mirrored) else {
             return LearnImageOutcome::Known;
         };
-        let mut answer = self
-            .look_up(repository, &ResolveTarget::Blob(config), Asker::Client)
-            .await;
-        if matches!(answer, LookupAnswer::Found(_))
-            && !records.store.is_sent_by(&repository.registry, digest)
-        {
-            answer = self
-                .look_up(
-                    repository,
-                    &ResolveTarget::Manifest(Reference::Digest(*digest)),
-                    Asker::Client,
-                )
-                .await;
+        match self.learn(repository, &ResolveTarget::Blob(config)).await {
+            LearnImageOutcome::Public => self.learn_manifest(repository, manifest).await,
+            other => other,
         }
-        match answer {
-            LookupAnswer::Found(_)
-                if !records.store.may_be_sent_by(&repository.registry, digest) =>
-            {
-                LearnImageOutcome::Unanswered
+    }
+
+    /// Records a name under which the runtime has `manifest`, if [`Resolver::learn_image`] has found that manifest or one that
+    /// it lists to be public. From then on it is [renewed](super::renewal) like any other.
+    pub async fn learn_name(
+        &self,
+        repository: &Repository,
+        reference: &Reference,
+        manifest: &RuntimeManifest,
+    ) -> LearnImageOutcome {
+        let records = &self.nodes.records;
+        let is_public = |it: Digest| records.has_record(repository, &by_digest(it));
+        let mut outcome = LearnImageOutcome::Known;
+        if !is_public(manifest.digest) {
+            let index = Manifest::parse(&manifest.bytes);
+            if !index.is_ok_and(|it| it.manifests().any(|it| is_public(it.digest))) {
+                return outcome;
             }
-            LookupAnswer::Found(_) => {
-                let media_type = declared_media_type(manifest).unwrap_or_default();
-                records
-                    .keep_manifest(repository, digest, &media_type, manifest)
-                    .await;
-                LearnImageOutcome::Public
+            outcome = self.learn_manifest(repository, manifest).await;
+            if outcome != LearnImageOutcome::Public {
+                return outcome;
             }
+        }
+        let Reference::Tag(tag) = reference else {
+            return outcome;
+        };
+        let known = records.store.tag(repository, tag);
+        if known
+            .is_some_and(|it| it.digest == manifest.digest || it.checked_ms > manifest.pulled_ms)
+        {
+            return outcome;
+        }
+        let name = manifest.named(repository, reference.clone());
+        self.renew(&name).await.into()
+    }
+
+    async fn learn_manifest(
+        &self,
+        repository: &Repository,
+        manifest: &RuntimeManifest,
+    ) -> LearnImageOutcome {
+        let (records, digest) = (&self.nodes.records, &manifest.digest);
+        if !records.store.is_sent_by(&repository.registry, digest) {
+            let has_quota = records
+                .upstream(repository)
+                .is_some_and(|it| it.is_public());
+            let head_suffices = has_quota && manifest.is_from_repository;
+            let outcome = if head_suffices {
+                let name = manifest.named(repository, Reference::Digest(*digest));
+                self.renew(&name).await.into()
+            } else {
+                self.learn(repository, &by_digest(*digest)).await
+            };
+            if outcome != LearnImageOutcome::Public {
+                return outcome;
+            }
+            if head_suffices {
+                records.keep_sent(repository, digest);
+            }
+        }
+        if !records.store.may_be_sent_by(&repository.registry, digest) {
+            return LearnImageOutcome::Unanswered;
+        }
+        let media_type = declared_media_type(&manifest.bytes).unwrap_or_default();
+        records
+            .keep_manifest(repository, digest, &media_type, &manifest.bytes)
+            .await;
+        LearnImageOutcome::Public
+    }
+
+    async fn learn(&self, repository: &Repository, target: &ResolveTarget) -> LearnImageOutcome {
+        match self
+            .look_up(repository, target, Asker::Client, &background_budget())
+            .await
+        {
+            LookupAnswer::Found(_) => LearnImageOutcome::Public,
             LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
             LookupAnswer::Refused(_) | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
         }
     }
+}
 
-    /// Looks up a name under which the runtime has `manifest`, if [`Resolver::learn_image`] has found that manifest or one that
-    /// it lists to be public. The answer is recorded here and at the owner, as that of any look-up is.
-    pub async fn learn_name(
-        &self,
-        name: &ImageName,
-        digest: &Digest,
-        manifest: &Bytes,
-    ) -> LearnImageOutcome {
-        let (records, repository) = (&self.nodes.records, &name.repository);
-        let target = ResolveTarget::Manifest(name.reference.clone());
-        let is_public = |it: Digest| records.has_record(repository, &target.by_digest(it));
-        let lists_public =
-            Manifest::parse(manifest).is_ok_and(|it| it.manifests().any(|it| is_public(it.digest)));
-        let is_by_digest = matches!(name.reference, Reference::Digest(_));
-        let is_worth_asking = if is_public(*digest) {
-            !is_by_digest
-        } else {
-            lists_public
-        };
-        if !is_worth_asking {
-            return LearnImageOutcome::Known;
-        }
-        match self.look_up(repository, &target, Asker::Client).await {
-            LookupAnswer::Found(found) if !found.stale => LearnImageOutcome::Public,
-            LookupAnswer::Found(_) | LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
-            LookupAnswer::Refused(_) | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
-        }
-    }
+fn by_digest(digest: Digest) -> ResolveTarget {
+    ResolveTarget::Manifest(Reference::Digest(digest))
 }

@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use darner_mirror_swarm::ClusterWait;
-use darner_mirror_upstream::Watched;
-use darner_proto::id::Host;
+use darner_mirror_upstream::{RegistryReach, RequestBudget, Watched};
+use darner_proto::id::{Host, Role};
 use darner_proto::peer::{FailureCause, LookupFailure};
 use darner_proto::timeouts;
 use tokio::sync::Notify;
@@ -25,8 +25,14 @@ pub(super) trait LookupSources: Sync {
     /// `None` if the owner gives no usable answer.
     fn ask_owner(&self, owner: &Host) -> impl Future<Output = Option<LookupAnswer>> + Send;
     /// Whether the registry gives a verdict on a `HEAD`, which it does not count as a pull.
-    fn probe(&self) -> impl Future<Output = Result<(), FailureCause>> + Send;
-    fn check(&self, method: CheckMethod) -> impl Future<Output = LookupAnswer> + Send;
+    fn probe(&self, budget: RequestBudget)
+    -> impl Future<Output = Result<(), FailureCause>> + Send;
+    fn check(
+        &self,
+        method: CheckMethod,
+        budget: RequestBudget,
+    ) -> impl Future<Output = LookupAnswer> + Send;
+    fn reach(&self) -> RegistryReach;
     /// From this node or another, after the registry has failed with `cause`.
     fn last_known(&self, cause: FailureCause)
     -> impl Future<Output = Option<PublicContent>> + Send;
@@ -37,6 +43,7 @@ pub(super) trait LookupSources: Sync {
 
 pub(super) struct Lookup<S> {
     pub(super) sources: S,
+    pub(super) budget: RequestBudget,
     pub(super) asker: Asker,
     pub(super) is_tag: bool,
     /// Whether a client has sent `GET` for a manifest. A refused `HEAD` then decides nothing.
@@ -62,32 +69,35 @@ impl<S: LookupSources> Lookup<S> {
     }
 
     async fn current_answer(&self) -> LookupAnswer {
-        // Mirrors may have no route to the registry, so the check of an owner's bad news ends then.
-        let checked_by = Instant::now() + timeouts::OWNER_DEADLINE;
-        let owner_waits = Notify::new();
+        let (began_at, owner_waits) = (Instant::now(), Notify::new());
         let of_owner = tokio::select! {
             biased;
             answer = self.ask_owners(&owner_waits) => answer,
             Some(answer) = self.overtake(&owner_waits) => return self.confirm_refusal(answer).await,
         };
+        let method = match of_owner.as_ref().and_then(LookupAnswer::failure) {
+            Some(FailureCause::RefusesAll) => CheckMethod::HeadInRefusal,
+            _ => CheckMethod::Head,
+        };
         let answer = match of_owner {
-            None => self.ask_registry(None, None).await,
+            None => self.ask_registry(method, None, None).await,
             Some(LookupAnswer::Found(found)) if self.is_tag && found.stale => {
-                self.ask_registry(Some(checked_by), Some(found)).await
+                self.ask_registry(method, Some(began_at), Some(found)).await
             }
             Some(LookupAnswer::Unavailable(_)) if self.is_tag => {
-                self.ask_registry(Some(checked_by), None).await
+                self.ask_registry(method, Some(began_at), None).await
             }
             Some(LookupAnswer::Unavailable(failure)) => match self.stale(None, failure.cause).await
             {
                 Some(held) => held,
-                None => self.ask_registry(None, None).await,
+                None => self.ask_registry(method, None, None).await,
             },
             // For a repository that is not public, each client's own request follows anyway.
             Some(LookupAnswer::Refused(refusal))
                 if refusal.kind != RefusalKind::Repository
                     && self.asker != Asker::ClientWithOwnRequest =>
             {
+                let checked_by = began_at + timeouts::OWNER_DEADLINE;
                 let until = checked_by.min(Instant::now() + timeouts::OWNER_LOOKUP);
                 let checked = timeout_at(until, self.check_refusal()).await;
                 return checked
@@ -124,19 +134,26 @@ impl<S: LookupSources> Lookup<S> {
     /// An answer without the owners, if they take long. A probe comes first, so that a registry that is slow for all nodes
     /// sends its manifest once.
     async fn overtake(&self, owner_waits: &Notify) -> Option<LookupAnswer> {
-        sleep(self.head_start).await;
+        // Without seeds each repository has other owners, and each of them would need seconds to see the hang for itself.
+        let knows_hang = self.sources.reach() == RegistryReach::Hanging
+            && !self.owners.is_empty()
+            && self.owners.iter().all(|owner| owner.role != Role::Seed);
+        let head_start = if knows_hang {
+            timeouts::FAILING_CLUSTER
+        } else {
+            self.head_start
+        };
+        sleep(head_start).await;
         let sent_at = Instant::now();
-        let cause = match Watched::new(self.sources.probe()).in_time().await {
+        let mut probe = Watched::new(&self.budget, |budget| self.sources.probe(budget));
+        let cause = match probe.in_time().await {
             Some(Ok(())) => {
                 // An owner that is as fast as this node has its `HEAD` answered by now, and its `GET` after as long again.
                 sleep(sent_at.elapsed()).await;
-                match Watched::new(self.sources.check(CheckMethod::Head))
-                    .finish()
-                    .await
-                {
+                match self.check(CheckMethod::Head).finish().await {
                     LookupAnswer::Unavailable(failure) => failure.cause,
                     answer => {
-                        if ClusterWait::is_costly(self.head_start) {
+                        if ClusterWait::is_costly(head_start) {
                             self.sources.record_owners(true);
                         }
                         return Some(answer);
@@ -146,20 +163,35 @@ impl<S: LookupSources> Lookup<S> {
             Some(Err(cause)) => cause,
             None => FailureCause::TimedOut,
         };
-        owner_waits.notified().await;
+        drop(probe);
+        if !knows_hang {
+            owner_waits.notified().await;
+        }
         self.stale(None, cause).await
     }
 
-    /// The registry's answer. If it fails, is overdue or has not come `until` then, an owner's or the last known one.
+    /// The registry's answer. If it fails or is overdue, an owner's or the last known one. `owner_asked_at` is set if the
+    /// registry has failed an owner.
     async fn ask_registry(
         &self,
-        until: Option<Instant>,
+        method: CheckMethod,
+        owner_asked_at: Option<Instant>,
         of_owner: Option<PublicContent>,
     ) -> LookupAnswer {
-        let mut check = Watched::new(self.sources.check(CheckMethod::Head));
-        let in_time = match until {
-            Some(until) => timeout_at(until, check.in_time()).await.ok().flatten(),
-            None => check.in_time().await,
+        let mut check = self.check(method);
+        // Mirrors may have no route to the registry, so the check of an owner's bad news ends early.
+        let has_had_its_time = async {
+            let asked_at = owner_asked_at?;
+            sleep_until(asked_at + timeouts::HANGING_REGISTRY).await;
+            if self.sources.reach() == RegistryReach::Open {
+                sleep_until(asked_at + timeouts::OWNER_DEADLINE).await;
+            }
+            Some(())
+        };
+        let in_time = tokio::select! {
+            biased;
+            answer = check.in_time() => answer,
+            Some(()) = has_had_its_time => None,
         };
         let answer = match in_time {
             Some(answer) => answer,
@@ -183,6 +215,10 @@ impl<S: LookupSources> Lookup<S> {
             held = self.stale(None, cause).await;
         }
         held.unwrap_or(answer)
+    }
+
+    fn check(&self, method: CheckMethod) -> Watched<'_, LookupAnswer> {
+        Watched::new(&self.budget, |budget| self.sources.check(method, budget))
     }
 
     async fn stale(
@@ -222,7 +258,7 @@ impl<S: LookupSources> Lookup<S> {
         } else {
             CheckMethod::Head
         };
-        let answer = Watched::new(self.sources.check(method)).finish().await;
+        let answer = self.check(method).finish().await;
         Some(answer).filter(|answer| !matches!(answer, LookupAnswer::Unavailable(_)))
     }
 }

@@ -1,18 +1,19 @@
 //! Asks other nodes about a repository, and records their answers.
 //!
-//! A mirror's answer about a tag counts only while upstream is unreachable and no seed has a part in the registry. It
+//! A mirror's answer about a tag counts only in an [outage](FailureCause::outage), and if no seed has a part in the registry. It
 //! is never fresh, so the client gets it with a `Warning` header. A seed that learns a tag has the next seed in the
 //! repository's order learn it too. So with seeds, a tag is served in an outage as this node or one of those two knew
 //! it.
 //!
 //! Schedulers must learn neither names nor digests of private content. So the search for the last known answer sends
-//! them a hash of the repository's name, and the digest only if a node has seen that repository public.
+//! them a hash of the repository's name, and the digest or a hash of the tag only if a node has seen that repository public.
 
 use std::time::Duration;
 
 use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::digest::Digest;
-use darner_proto::id::{Host, Role, repository_key};
+use darner_proto::id::{Host, Role, repository_key, tag_key};
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use darner_proto::timeouts;
@@ -23,10 +24,9 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use super::answer::{LookupAnswer, PublicContent, RefusalKind, accept, digest_of};
+use super::answer::{LookupAnswer, PublicContent, accept, digest_of};
 use super::records::{Records, StalenessLimit};
 use super::{freshness, owners};
-use crate::names::is_down;
 use crate::served_from::ServedFrom;
 
 /// Clones share the state.
@@ -57,8 +57,12 @@ impl OtherNodes {
         owner: &Host,
         repository: &Repository,
         target: &ResolveTarget,
+        budget: &RequestBudget,
     ) -> Option<LookupAnswer> {
-        let request = self.request(repository, target, ResolveMode::Owner);
+        let request = ResolveRequest {
+            attempts: matches!(target, ResolveTarget::Manifest(_)).then(|| budget.share_of_owner()),
+            ..ResolveRequest::new(repository, target, ResolveMode::Owner)
+        };
         let ping_owners = async {
             let owners = self.owners(repository, target);
             join_all(
@@ -69,10 +73,17 @@ impl OtherNodes {
             .await;
             std::future::pending().await
         };
-        tokio::select! {
+        let answer = tokio::select! {
             answer = self.ask_node(owner, &request, timeouts::OWNER_ANSWER) => answer,
             never = ping_owners => never,
+        };
+        if let Some((share, cause)) = request
+            .attempts
+            .zip(answer.as_ref().and_then(LookupAnswer::failure))
+        {
+            budget.charge_owner(share, cause);
         }
+        answer
     }
 
     /// Has the other owners look `target` up again, because upstream has withdrawn it or cannot be reached.
@@ -82,7 +93,7 @@ impl OtherNodes {
         target: &ResolveTarget,
     ) {
         let swarm = &self.swarm;
-        let request = self.request(repository, target, ResolveMode::Recheck);
+        let request = ResolveRequest::new(repository, target, ResolveMode::Recheck);
         if swarm.me().role != Role::Seed {
             let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
             let asked = owners
@@ -111,7 +122,7 @@ impl OtherNodes {
             // The owners may not have been asked, and one may know that the target is withdrawn.
             let swarm = &self.swarm;
             let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
-            let request = self.request(repository, target, ResolveMode::Held);
+            let request = ResolveRequest::new(repository, target, ResolveMode::Held);
             join_all(
                 owners
                     .iter()
@@ -119,23 +130,59 @@ impl OtherNodes {
             )
             .await;
         }
-        match self
-            .records
-            .held(repository, target, StalenessLimit::Stretched)
+        let held = || {
+            self.records
+                .held(repository, target, StalenessLimit::Stretched)
+        };
+        let of_holders = async {
+            let trusts_mirrors = self.is_left_to_mirrors(repository, target, cause).await;
+            self.ask_holders(
+                repository,
+                target,
+                StalenessLimit::Stretched,
+                trusts_mirrors,
+            )
             .await
-        {
-            Some(found) => Some(found),
-            None => {
-                let trusts_mirrors = self.is_left_to_mirrors(repository, target, cause).await;
-                self.ask_holders(
-                    repository,
-                    target,
-                    StalenessLimit::Stretched,
-                    trusts_mirrors,
-                )
-                .await
+        };
+        match held().await {
+            Some(own) if digest_of(target).is_some() => Some(own),
+            // A client of another node may have pulled the tag after it moved. Each answer is recorded as it arrives.
+            Some(_) => {
+                let _ = timeout(timeouts::NEWER_RECORD, of_holders).await;
+                held().await
             }
+            None => match of_holders.await {
+                Some(found) => Some(found),
+                None => {
+                    Box::pin(self.fetch_tagged_manifest(repository, target)).await?;
+                    held().await
+                }
+            },
         }
+    }
+
+    /// Gets the manifest that this node's record of a tag names from its holders, if the store lacks it.
+    pub(super) async fn fetch_tagged_manifest(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<PublicContent> {
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return None;
+        };
+        let digest = self.records.store.tag(repository, tag)?.digest;
+        if self.records.linked(repository, &digest).is_some()
+            && self.records.holds_manifest(&digest)
+        {
+            return None;
+        }
+        self.ask_holders(
+            repository,
+            &target.by_digest(digest),
+            StalenessLimit::Stretched,
+            false,
+        )
+        .await
     }
 
     /// The last known answer for content that upstream has removed; `None` without `keep_removed`.
@@ -175,7 +222,7 @@ impl OtherNodes {
         let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
-        let request = self.request(repository, &target, ResolveMode::Owner);
+        let request = ResolveRequest::new(repository, &target, ResolveMode::Owner);
         match self
             .ask_node(&mirror, &request, timeouts::PEER_MANIFEST)
             .await
@@ -196,7 +243,7 @@ impl OtherNodes {
         };
         let (nodes, request) = (
             self.clone(),
-            self.request(repository, target, ResolveMode::Learn),
+            ResolveRequest::new(repository, target, ResolveMode::Learn),
         );
         self.shutdown.spawn(async move {
             nodes.ask_node(&seed, &request, timeouts::HELD_RECORD).await;
@@ -297,10 +344,9 @@ impl OtherNodes {
             LookupAnswer::Refused(_) if host.role != Role::Seed => return None,
             LookupAnswer::Refused(refusal) => {
                 // The seed may not know that the repository was public, so this node checks for an outage itself.
-                if refusal.kind != RefusalKind::NotFound
-                    && self.records.refuses_all(repository).await
-                {
-                    return Some(FailureCause::RefusesAll.into());
+                let outage = self.outage_behind(repository, target, refusal.kind);
+                if let Some(cause) = Box::pin(outage).await {
+                    return Some(cause.into());
                 }
                 self.records
                     .record_refusal(repository, target, refusal.kind, requested_ms)
@@ -354,6 +400,7 @@ impl OtherNodes {
         let checked_ms = digest_of(target)
             .is_none()
             .then(|| requested_ms.saturating_sub(found.age_ms));
+        let seen_ms = checked_ms.map(|_| requested_ms.saturating_sub(found.seen_age_ms()));
         let known = match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => self.records.store.tag(repository, tag),
             _ => None,
@@ -367,7 +414,7 @@ impl OtherNodes {
             || refused.is_some_and(|refused| public_since(*mode, found, requested_ms) <= refused)
             || self
                 .records
-                .is_withdrawn(repository, target, &found.digest, checked_ms)
+                .is_withdrawn(repository, target, &found.digest, seen_ms)
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
@@ -409,6 +456,10 @@ impl OtherNodes {
                         );
                     }
                     records.keep_tag(repository, tag, found.digest, checked);
+                    if let Some(age_ms) = found.renewed_age_ms {
+                        let renewed_ms = requested_ms.saturating_sub(age_ms);
+                        records.keep_renewal(repository, tag, &found.digest, renewed_ms);
+                    }
                 }
             }
         }
@@ -421,7 +472,7 @@ impl OtherNodes {
         is_seed(swarm.me()) || swarm.owners_for(repository).iter().any(is_seed)
     }
 
-    /// Whether a mirror's answer about a tag is used: the registry is down, and no seed has a part in it. Seeds may decline a
+    /// Whether a mirror's answer about a tag is used: the registry has an outage, and no seed has a part in it. Seeds may decline a
     /// registry that no setting names, so they are asked whether they do now.
     async fn is_left_to_mirrors(
         &self,
@@ -429,7 +480,7 @@ impl OtherNodes {
         target: &ResolveTarget,
         cause: FailureCause,
     ) -> bool {
-        if digest_of(target).is_some() || !is_down(cause) {
+        if digest_of(target).is_some() || cause.outage().is_none() {
             return false;
         }
         if self.swarm.me().role != Role::Seed && self.swarm.seeds_decline(repository) {
@@ -441,7 +492,7 @@ impl OtherNodes {
     /// The replies show whether the seeds decline the registry.
     pub(super) async fn ask_seeds(&self, repository: &Repository, target: &ResolveTarget) {
         let seeds = owners::owners(repository, &self.swarm.owners(), &self.swarm.me().id);
-        let request = self.request(repository, target, ResolveMode::Owner);
+        let request = ResolveRequest::new(repository, target, ResolveMode::Owner);
         join_all(
             seeds
                 .iter()
@@ -458,21 +509,33 @@ impl OtherNodes {
         limit: StalenessLimit,
         trusts_mirrors: bool,
     ) -> Option<PublicContent> {
-        let swarm = &self.swarm;
-        let mut of_records = swarm.find(&repository_key(repository)).await;
-        // No node has seen the repository public. It may be private, and then schedulers must not learn its digests.
-        if of_records.is_empty() {
-            return None;
-        }
-        let of_content = match digest_of(target) {
-            Some(digest) => swarm.find(digest).await,
-            None => Vec::new(),
-        };
+        let (mut of_target, mut of_records) = self.find_holders(repository, target).await;
         if !trusts_mirrors {
+            of_target = owners::trusted(target, of_target);
             of_records = owners::trusted(target, of_records);
         }
-        let holders = owners::holders(of_content, of_records, &swarm.me().id);
+        let holders = owners::holders(of_target, of_records, &self.swarm.me().id);
         self.newest(&holders, repository, target, limit).await
+    }
+
+    /// The nodes that have announced `target`, and those that have records of the repository.
+    pub(super) async fn find_holders(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> (Vec<Host>, Vec<Host>) {
+        let of_records = self.swarm.find(&repository_key(repository)).await;
+        // No node has seen the repository public. It may be private, and then schedulers must not learn its digests.
+        if of_records.is_empty() {
+            return Default::default();
+        }
+        let key = match target {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => tag_key(repository, tag),
+            ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
+                *digest
+            }
+        };
+        (self.swarm.find(&key).await, of_records)
     }
 
     /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
@@ -487,7 +550,7 @@ impl OtherNodes {
             StalenessLimit::Removed => ResolveMode::Removed,
             StalenessLimit::Fresh | StalenessLimit::Stretched => ResolveMode::Held,
         };
-        let request = self.request(repository, target, mode);
+        let request = ResolveRequest::new(repository, target, mode);
         let mut requests: FuturesUnordered<_> = holders
             .iter()
             .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD))
@@ -509,31 +572,17 @@ impl OtherNodes {
         }
         newest
     }
-
-    pub(super) fn request(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        mode: ResolveMode,
-    ) -> ResolveRequest {
-        ResolveRequest {
-            repository: repository.clone(),
-            target: target.clone(),
-            mode,
-            backoff: Duration::ZERO,
-        }
-    }
 }
 
 /// When upstream last confirmed that the repository of another node's answer is public.
 fn public_since(mode: ResolveMode, found: &PublicContent, requested_ms: u64) -> u64 {
     match mode {
         // The verdict may be past the usual limits, but it is no older than the answer itself.
-        ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
+        ResolveMode::Removed => requested_ms.saturating_sub(found.seen_age_ms()),
         // With a long `tag_stale`, it may be older than `public_ms` can tell.
         _ if found.stale && found.public_ms == 0 => {
             let oldest = freshness::public_since(requested_ms, 0, true);
-            oldest.min(requested_ms.saturating_sub(found.age_ms))
+            oldest.min(requested_ms.saturating_sub(found.seen_age_ms()))
         }
         _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
     }

@@ -1,43 +1,121 @@
-//! Decides why a registry refuses anonymous access to a repository that was public: the repository may be private now,
-//! or the registry may have an outage. Docker Hub has refused all requests for hours (September 2025).
+//! Decides whether a refusal of something that was public is the registry's answer, or shows an outage.
 //!
-//! The mirror probes another public repository. It believes the refusal only if the probe succeeds, or if there is no
-//! repository to probe.
+//! | the refusal | it is an outage if |
+//! |---|---|
+//! | 404 | `/v2/` gets 404 too, as from a gateway without a route |
+//! | 401 or 403, at a registry with `public_registry` | another public repository is refused too, as at Docker Hub in September 2025 |
 //!
-//! This applies to registries that always have public content (`public_registry`).
+//! Each probe costs requests, so a node sends one only if the cluster has something to lose. Without a repository to probe it
+//! believes the refusal.
 
 use std::time::Duration;
 
+use darner_mirror_upstream::Upstream;
+use darner_proto::id::{Role, repository_key};
 use darner_proto::name::Repository;
+use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
+use super::answer::RefusalKind;
 use super::freshness;
-use super::records::{Records, public_stale_for};
+use super::nodes::OtherNodes;
+use super::records::{StalenessLimit, public_stale_for};
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Records {
-    pub(super) async fn refuses_all(&self, repository: &Repository) -> bool {
-        let registry = &repository.registry;
-        let upstream = self.upstream(repository);
-        let Some(upstream) = upstream.filter(|upstream| upstream.is_public()) else {
+impl OtherNodes {
+    /// `kind` is `NotFound` for a 404. Any other stands for a refusal of access.
+    pub(super) async fn outage_behind(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        kind: RefusalKind,
+    ) -> Option<FailureCause> {
+        let upstream = self.records.upstream(repository)?;
+        // A seed has looked at the rest of the cluster.
+        let asks_cluster = self.swarm.me().role == Role::Seed || !self.has_seeds(repository);
+        if kind == RefusalKind::NotFound {
+            let is_held = self.is_held(repository, target, asks_cluster).await;
+            (is_held && upstream.check_route().await.is_err()).then_some(FailureCause::NO_ROUTE)
+        } else {
+            let refuses_all = self.refuses_all(&upstream, repository, asks_cluster).await;
+            refuses_all.then_some(FailureCause::RefusesAll)
+        }
+    }
+
+    /// Whether this node or another has a record of `target` that a 404 would withdraw.
+    pub(super) async fn is_held(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asks_cluster: bool,
+    ) -> bool {
+        if self
+            .records
+            .store
+            .withdrawn_at(repository, Some(target))
+            .is_some()
+        {
             return false;
-        };
-        let lasts = public_stale_for(&upstream).max(upstream.keep_removed());
-        let mut known = self.public(registry);
+        }
+        let kept = self.records.held(repository, target, StalenessLimit::Removed);
+        if self.records.keeps_removed(repository) && kept.await.is_some() {
+            return false;
+        }
+        // Clients ask for each blob before they push it, and a pull has got its links from the manifest.
+        let asks_cluster = asks_cluster && matches!(target, ResolveTarget::Manifest(_));
+        self.records.has_record(repository, target)
+            || asks_cluster
+                && timeout(
+                    timeouts::HOLDER_SEARCH,
+                    self.find_holders(repository, target),
+                )
+                .await
+                .is_ok_and(|(holders, _)| !holders.is_empty())
+    }
+
+    async fn refuses_all(
+        &self,
+        upstream: &Upstream,
+        repository: &Repository,
+        asks_cluster: bool,
+    ) -> bool {
+        let (registry, store) = (&repository.registry, &self.records.store);
+        if !upstream.is_public() {
+            return false;
+        }
+        let lasts = public_stale_for(upstream).max(upstream.keep_removed());
+        let mut known = self.records.public(registry);
         let now = now_ms();
         known.retain(|(_, since)| now.saturating_sub(*since) < freshness::millis(lasts));
-        let Some(witness) = probe_target(repository, &known) else {
+        let own = probe_target(repository, &known).map(|it| it.name.clone());
+        let built_in = || {
+            upstream
+                .public_witness()
+                .filter(|it| *it != repository.name)
+        };
+        let Some(witness) = own.or_else(built_in) else {
             return false;
         };
-        if timeout(
-            PROBE_TIMEOUT,
-            Box::pin(upstream.allows_anonymous_reads(&witness.name)),
-        )
-        .await
-            == Ok(true)
+        let was_public = known.iter().any(|(known, _)| known == repository)
+            || asks_cluster
+                && store.withdrawn_at(repository, None).is_none()
+                && timeout(
+                    timeouts::HOLDER_SEARCH,
+                    self.swarm.find(&repository_key(repository)),
+                )
+                .await
+                .is_ok_and(|holders| !holders.is_empty());
+        if !was_public
+            || timeout(
+                PROBE_TIMEOUT,
+                Box::pin(upstream.allows_anonymous_reads(&witness)),
+            )
+            .await
+                == Ok(true)
         {
             return false;
         }
@@ -47,14 +125,11 @@ impl Records {
 }
 
 /// Picks a repository to probe when `refused` is denied: in another namespace if possible, the most recently public
-/// first. `None` if `refused` is not among the `known` public repositories.
+/// first.
 fn probe_target<'a>(
     refused: &Repository,
     known: &'a [(Repository, u64)],
 ) -> Option<&'a Repository> {
-    if known.iter().all(|(known, _)| known != refused) {
-        return None;
-    }
     let others = known.iter().filter(|(other, _)| other != refused);
     let chosen =
         others.max_by_key(|(other, since)| (namespace(other) != namespace(refused), *since));
@@ -85,8 +160,8 @@ mod tests {
             (&["a/1", "b/1", "c/1", "a/2"][..], Some("c/1")),
             (&["a/1", "a/2", "a/3"], Some("a/3")),
             (&["a/1"], None),
-            // It was not known as public, so the refusal is believed.
-            (&["b/1", "c/1"], None),
+            // Only other nodes know it as public.
+            (&["b/1", "c/1"], Some("c/1")),
         ] {
             let known = known(names);
             let chosen = probe_target(&repository("a/1"), &known);

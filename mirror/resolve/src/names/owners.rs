@@ -14,7 +14,7 @@ use darner_proto::rendezvous;
 use super::answer::digest_of;
 
 /// Holders of records that are asked while upstream is out of reach.
-const MAX_HOLDERS: usize = 4;
+const MAX_HOLDERS: usize = 8;
 
 /// The `hosts` that are trusted to resolve `target`.
 pub(super) fn trusted(target: &ResolveTarget, mut hosts: Vec<Host>) -> Vec<Host> {
@@ -41,7 +41,7 @@ pub(super) fn next_seed(repository: &Repository, owners: &[Host], me: &HostId) -
     seeds.find(|host| host.id != *me).cloned()
 }
 
-/// Other nodes to ask, deduplicated: holders of the content first, then holders of the repository's records.
+/// Other nodes to ask, deduplicated: holders of the content or the tag first, then holders of the repository's records.
 pub(super) fn holders(of_content: Vec<Host>, of_records: Vec<Host>, me: &HostId) -> Vec<Host> {
     let mut chosen: Vec<Host> = Vec::new();
     for host in of_content.into_iter().chain(of_records) {
@@ -112,11 +112,11 @@ mod tests {
         let me = host("me");
         let tried = holders(
             vec![host("a"), me.clone()],
-            vec![host("b"), host("a"), host("c"), host("d"), host("e")],
+            ["b", "a", "c", "d", "e", "f", "g", "h", "i"].map(host).into(),
             &me.id,
         );
         let names: Vec<_> = tried.iter().map(|host| host.id.as_str()).collect();
-        assert_eq!(names, ["a", "b", "c", "d"]);
+        assert_eq!(names, ["a", "b", "c", "d", "e", "f", "g", "h"]);
     }
 
     proptest! {

@@ -17,7 +17,7 @@ use darner_mirror_store::{
 use darner_mirror_swarm::SwarmHandle;
 use darner_mirror_upstream::{Upstream, Upstreams, declared_media_type};
 use darner_proto::digest::Digest;
-use darner_proto::id::repository_key;
+use darner_proto::id::{repository_key, tag_key};
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::peer::{ResolveReply, ResolveTarget};
 use darner_service::clock::now_ms;
@@ -202,12 +202,24 @@ impl Records {
         match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.store.tag(repository, tag)?;
-                let record_age = self.age(record.checked_ms, lifetimes.tag).await;
+                let mut record_age = self.age(record.checked_ms, lifetimes.tag).await;
+                let mut renewed_age_ms = None;
+                if let Some(renewed_ms) = self.store.tag_renewed_at(repository, tag) {
+                    // A renewal does not say what the tag resolves to now, so it makes no record fresh.
+                    let renewed = self
+                        .age(renewed_ms, (Duration::ZERO, lifetimes.tag.1))
+                        .await;
+                    record_age.state = record_age.state.min(renewed.state);
+                    renewed_age_ms = Some(renewed.age_ms);
+                }
                 if !limit.admits(record_age.state) {
                     return None;
                 }
-                self.manifest(repository, &record.digest, limit, record_age, public)
-                    .await
+                let found = self.manifest(repository, &record.digest, limit, record_age, public);
+                Some(PublicContent {
+                    renewed_age_ms,
+                    ..found.await?
+                })
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
                 self.manifest(repository, digest, limit, public, public)
@@ -379,10 +391,39 @@ impl Records {
         checked_ms: u64,
     ) {
         let (known, now) = (self.store.tag(repository, tag), now_ms());
-        if known.is_none_or(|known| freshness::replaces(checked_ms, known.checked_ms, now)) {
+        if known
+            .as_ref()
+            .is_none_or(|known| freshness::replaces(checked_ms, known.checked_ms, now))
+        {
             let record = TagRecord { digest, checked_ms };
             log_failure(repository, self.store.set_tag(repository, tag, &record));
         }
+        if known.is_none_or(|known| known.digest != digest) {
+            self.swarm.announce(vec![tag_key(repository, tag)]);
+        }
+    }
+
+    /// Records that the tag and `digest` both existed at `at_ms`, if the tag's record has that digest.
+    pub(super) fn keep_renewal(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        digest: &Digest,
+        at_ms: u64,
+    ) {
+        let known = self.store.tag_renewed_at(repository, tag);
+        if known.is_none_or(|known| at_ms > known || known > now_ms()) {
+            log_failure(
+                repository,
+                self.store.renew_tag((repository, tag), digest, at_ms),
+            );
+        }
+    }
+
+    /// When upstream last had the tag, for a pull or for a renewal.
+    pub(super) fn tag_seen_at(&self, repository: &Repository, tag: &Tag) -> Option<u64> {
+        let checked_ms = self.store.tag(repository, tag)?.checked_ms;
+        Some(checked_ms.max(self.store.tag_renewed_at(repository, tag).unwrap_or(0)))
     }
 
     /// Backdates a tag's record to `latest_ms` at the latest, unless it already points to `digest`.

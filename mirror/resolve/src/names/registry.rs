@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::{
-    Access, FetchedManifest, ManifestHead, Upstream, UpstreamError, UpstreamErrorKind,
-    UpstreamRefusal, Watched, declared_media_type,
+    Access, FetchedManifest, ManifestHead, RequestBudget, Upstream, UpstreamError,
+    UpstreamErrorKind, UpstreamRefusal, Watched, declared_media_type,
 };
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
@@ -45,6 +45,8 @@ type CheckResult = Result<PublicContent, CheckFailure>;
 pub(super) enum CheckMethod {
     /// The requests of the table.
     Head,
+    /// The same, after a seed has found that the registry refuses everyone. A refusal then withdraws nothing.
+    HeadInRefusal,
     /// Only the `GET` that a client has sent.
     Get,
 }
@@ -74,7 +76,9 @@ struct SharedChecks {
 #[derive(Clone)]
 struct RunningCheck {
     shared: Arc<SharedChecks>,
+    /// Its requests count against `budget`.
     upstream: Upstream,
+    budget: RequestBudget,
     repository: Repository,
     target: ResolveTarget,
     requested_ms: u64,
@@ -91,7 +95,12 @@ impl RegistryChecks {
     }
 
     /// Upstream's answer for a caller that arrived at `since`. Concurrent callers share a check.
-    pub(super) async fn join(&self, key: CheckKey, since: Instant) -> LookupAnswer {
+    pub(super) async fn join(
+        &self,
+        key: CheckKey,
+        since: Instant,
+        budget: &RequestBudget,
+    ) -> LookupAnswer {
         let (records, (repository, target, _)) = (&self.0.nodes.records, &key);
         // The check of a tag may have read this manifest meanwhile.
         if let ResolveTarget::Manifest(Reference::Digest(digest)) = target
@@ -108,18 +117,19 @@ impl RegistryChecks {
         let may_be_old = digest_of(target).is_some() || records.fresh_for_ms(repository) > 0;
 
         let (checks, own_key) = (self.clone(), key.clone());
-        let run = || async move { checks.ask(own_key).await };
+        let run = |budget| async move { checks.ask(own_key, &budget).await };
         coalescing::join(
             &self.0.checks,
             (key, since),
             (UPSTREAM_PACING, may_be_old),
+            budget,
             run,
         )
         .await
     }
 
     /// Asks upstream now, even if a fresh record exists.
-    pub(super) async fn ask(&self, key: CheckKey) -> LookupAnswer {
+    pub(super) async fn ask(&self, key: CheckKey, budget: &RequestBudget) -> LookupAnswer {
         let (repository, target, method) = key.clone();
         let Some(upstream) = self.0.nodes.records.upstream(&repository) else {
             let detail = format!(
@@ -141,29 +151,68 @@ impl RegistryChecks {
             .0
             .nodes
             .last_known(&repository, &target, FailureCause::Unreachable);
-        let has_substitute = upstream.is_cut_off()
-            && upstream.responded_at().is_none()
+        let before = upstream.status(None);
+        let has_substitute = before.is_cut_off()
+            && before.responded_at.is_none()
             && Box::pin(last_known).await.is_some();
         let upstream = if has_substitute {
             upstream.with_substitute()
         } else {
             upstream
         };
-        let check = RunningCheck {
-            shared: self.0.clone(),
-            upstream,
-            repository: repository.clone(),
-            target: target.clone(),
-            requested_ms: now_ms(),
-        };
-        let (upstream, nodes) = (check.upstream.clone(), &self.0.nodes);
-        let was_cut_off = upstream.is_cut_off();
+        let (check, nodes) = (
+            self.begin(&upstream, &repository, &target, budget),
+            &self.0.nodes,
+        );
         let answer = Box::pin(check.run(method)).await;
         // The next seed owns other repositories, and would make their first client wait too.
-        if !was_cut_off && upstream.is_cut_off() && nodes.swarm.me().role == Role::Seed {
+        if !before.is_cut_off()
+            && upstream.status(None).is_cut_off()
+            && nodes.swarm.me().role == Role::Seed
+        {
             nodes.have_owners_recheck(&key.0, &key.1).await;
         }
         answer
+    }
+
+    fn begin(
+        &self,
+        upstream: &Upstream,
+        repository: &Repository,
+        target: &ResolveTarget,
+        budget: &RequestBudget,
+    ) -> RunningCheck {
+        RunningCheck {
+            shared: self.0.clone(),
+            upstream: upstream.within(budget),
+            budget: budget.clone(),
+            repository: repository.clone(),
+            target: target.clone(),
+            requested_ms: now_ms(),
+        }
+    }
+
+    /// The digest that a `HEAD` gets for a name. Only a refusal is recorded, and no manifest is read.
+    pub(super) async fn head(
+        &self,
+        repository: &Repository,
+        reference: &Reference,
+        budget: &RequestBudget,
+    ) -> Result<Option<Digest>, LookupAnswer> {
+        let upstream = self.0.nodes.records.upstream(repository);
+        let upstream = upstream.ok_or(FailureCause::NotContacted)?;
+        let target = ResolveTarget::Manifest(reference.clone());
+        let check = self.begin(&upstream, repository, &target, budget);
+        let head = check
+            .upstream
+            .head_manifest(&repository.name, reference, Access::Anonymous);
+        match head.await.map_err(|error| check.failure_of(&error)) {
+            Ok(head) => Ok(head.digest),
+            Err(CheckFailure::Refused(response)) => {
+                Err(check.refused(response, CheckMethod::Head).await)
+            }
+            Err(CheckFailure::Failed(failure)) => Err(LookupAnswer::Unavailable(failure)),
+        }
     }
 
     /// Sends a `HEAD` for the target. Succeeds if upstream gives a verdict.
@@ -171,13 +220,15 @@ impl RegistryChecks {
         &self,
         repository: &Repository,
         target: &ResolveTarget,
+        budget: &RequestBudget,
     ) -> Result<(), FailureCause> {
         let upstream = self
             .0
             .nodes
             .records
             .upstream(repository)
-            .ok_or(FailureCause::NotContacted)?;
+            .ok_or(FailureCause::NotContacted)?
+            .within(budget);
         let (name, access) = (&repository.name, Access::Anonymous);
         let error = match target {
             ResolveTarget::Manifest(reference) => {
@@ -209,7 +260,7 @@ impl RunningCheck {
             ResolveTarget::Manifest(Reference::Digest(digest))
                 if !(self.records().holds_manifest(digest) && self.upstream.is_same_for_all()) =>
             {
-                self.get_by_digest(*digest).await
+                self.get_by_digest(*digest, self.budget.clone()).await
             }
             ResolveTarget::Manifest(reference) => self.head_first(reference).await,
         };
@@ -246,7 +297,7 @@ impl RunningCheck {
             return Ok(held);
         }
         let Reference::Tag(tag) = reference else {
-            return self.get_by_digest(digest).await;
+            return self.get_by_digest(digest, self.budget.clone()).await;
         };
         if let Some(found) = self
             .shared
@@ -257,7 +308,7 @@ impl RunningCheck {
             return Ok(self.fresh(&found));
         }
         let of_holders = async { self.of_holders(tag, digest).await.map(Ok) };
-        match Watched::new(self.get_by_digest(digest))
+        match Watched::new(&self.budget, |budget| self.get_by_digest(digest, budget))
             .or_substitute(of_holders)
             .await
         {
@@ -324,13 +375,17 @@ impl RunningCheck {
         })
     }
 
-    async fn get_by_digest(&self, digest: Digest) -> CheckResult {
-        let check = self.clone();
-        let read = async move { check.get(&Reference::Digest(digest)).await };
-        self.shared
-            .reads
-            .join_any((self.repository.clone(), digest), read)
-            .await
+    async fn get_by_digest(&self, digest: Digest, budget: RequestBudget) -> CheckResult {
+        let read = |budget: RequestBudget| {
+            let check = Self {
+                upstream: self.upstream.within(&budget),
+                budget,
+                ..self.clone()
+            };
+            async move { check.get(&Reference::Digest(digest)).await }
+        };
+        let key = (self.repository.clone(), digest);
+        self.shared.reads.join_any(key, &budget, read).await
     }
 
     async fn get_for_client(&self, reference: &Reference) -> CheckResult {
@@ -486,10 +541,15 @@ impl RunningCheck {
         let is_about_access = response
             .as_ref()
             .is_none_or(|response| response.status == StatusCode::FORBIDDEN);
-        if is_about_access && records.refuses_all(repository).await {
+        if is_about_access && method == CheckMethod::HeadInRefusal {
             return FailureCause::RefusesAll.into();
         }
         let kind = refusal_kind(response.as_ref(), records.refused_name(repository, target));
+        if (is_about_access || kind == RefusalKind::NotFound)
+            && let Some(cause) = Box::pin(nodes.outage_behind(repository, target, kind)).await
+        {
+            return cause.into();
+        }
         if kind == RefusalKind::NotFound && self.is_kept().await {
             let key = (repository.clone(), target.clone(), method);
             self.shared.missing.insert(key, Instant::now()).await;

@@ -1,7 +1,7 @@
 //! Connects a [`Lookup`] to the other nodes and the registry.
 
 use darner_mirror_swarm::{ClusterService, ClusterWait};
-use darner_mirror_upstream::Watched;
+use darner_mirror_upstream::{RegistryReach, RequestBudget};
 use darner_proto::id::Host;
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -20,6 +20,7 @@ struct ClusterSources<'a> {
     target: &'a ResolveTarget,
     /// When the look-up began. It may share any check that began later.
     since: Instant,
+    budget: &'a RequestBudget,
 }
 
 impl Resolver {
@@ -29,6 +30,7 @@ impl Resolver {
         target: &ResolveTarget,
         asker: Asker,
         asks_owners: bool,
+        budget: &RequestBudget,
     ) -> LookupAnswer {
         let has_failed = self
             .nodes
@@ -41,7 +43,9 @@ impl Resolver {
                 repository,
                 target,
                 since: Instant::now(),
+                budget,
             },
+            budget: budget.clone(),
             asker,
             is_tag: digest_of(target).is_none(),
             reads_manifest: asker == Asker::ClientWithGet
@@ -54,7 +58,7 @@ impl Resolver {
             head_start: ClusterWait::head_start_of_owners(has_failed),
             starting_until: self.starting_until,
         };
-        Watched::new(lookup.run()).finish().await
+        Box::pin(lookup.run()).await
     }
 }
 
@@ -63,21 +67,26 @@ impl LookupSources for ClusterSources<'_> {
         Box::pin(
             self.resolver
                 .nodes
-                .ask_owner(owner, self.repository, self.target),
+                .ask_owner(owner, self.repository, self.target, self.budget),
         )
         .await
     }
 
-    async fn probe(&self) -> Result<(), FailureCause> {
+    async fn probe(&self, budget: RequestBudget) -> Result<(), FailureCause> {
         self.resolver
             .registry
-            .probe(self.repository, self.target)
+            .probe(self.repository, self.target, &budget)
             .await
     }
 
-    async fn check(&self, method: CheckMethod) -> LookupAnswer {
+    async fn check(&self, method: CheckMethod, budget: RequestBudget) -> LookupAnswer {
         let key = (self.repository.clone(), self.target.clone(), method);
-        self.resolver.registry.join(key, self.since).await
+        self.resolver.registry.join(key, self.since, &budget).await
+    }
+
+    fn reach(&self) -> RegistryReach {
+        let upstream = self.resolver.nodes.records.upstream(self.repository);
+        upstream.map_or(RegistryReach::Open, |it| it.status(None).reach)
     }
 
     async fn last_known(&self, cause: FailureCause) -> Option<PublicContent> {

@@ -6,6 +6,7 @@ mod now;
 mod outage;
 mod refused;
 mod removed;
+mod renewed;
 mod trust;
 mod withdrawn;
 
@@ -34,7 +35,9 @@ use darner_service::shutdown::ProcessShutdown;
 use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
+pub(crate) use super::background_budget as budget;
 use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -142,6 +145,7 @@ impl ResolverTestNode {
             target,
             mode: ResolveMode::Held,
             backoff: Duration::ZERO,
+            attempts: None,
         };
         self.resolver.answer(request).await
     }
@@ -151,14 +155,14 @@ impl ResolverTestNode {
 impl Resolver {
     async fn manifest(&self, repository: &Repository, reference: &Reference) -> ResolveReply {
         let target = ResolveTarget::Manifest(reference.clone());
-        self.look_up(repository, &target, Asker::Client)
+        self.look_up(repository, &target, Asker::Client, &budget())
             .await
             .into()
     }
 
     async fn blob(&self, repository: &Repository, digest: &Digest) -> ResolveReply {
         let target = ResolveTarget::Blob(*digest);
-        self.look_up(repository, &target, Asker::Client)
+        self.look_up(repository, &target, Asker::Client, &budget())
             .await
             .into()
     }
@@ -484,7 +488,8 @@ async fn each_node_keeps_to_the_retry_after_that_it_has_got() {
             "{reply:?}"
         );
     }
-    assert_eq!((fake.asked("HEAD"), fake.asked("GET")), (2, 2));
+    // After the owner's rate limit, the node's budget has one attempt for a check of its own.
+    assert_eq!((fake.asked("HEAD"), fake.asked("GET")), (2, 1));
 }
 
 #[tokio::test]
@@ -497,6 +502,7 @@ async fn the_rate_limit_that_an_older_node_reports_stops_no_request() {
         target: v1(),
         mode: ResolveMode::Owner,
         backoff: Duration::from_secs(20),
+        attempts: None,
     };
     assert!(!found(owner.resolver.answer(request).await).stale);
 }

@@ -98,11 +98,11 @@ impl Records {
     ) -> bool {
         let store = &self.store;
         let confirmed = match target {
-            ResolveTarget::Manifest(Reference::Tag(tag)) => store.tag(repository, tag),
+            ResolveTarget::Manifest(Reference::Tag(tag)) => self.tag_seen_at(repository, tag),
             _ => None,
         };
-        let outdates = is_latest(at_ms, confirmed.map(|record| record.checked_ms))
-            && store.withdraw(repository, Some(target), at_ms).await;
+        let outdates =
+            is_latest(at_ms, confirmed) && store.withdraw(repository, Some(target), at_ms).await;
         let fresh_for_ms = self.fresh_for_ms(repository);
         if outdates && digest_of(target).is_some() && fresh_for_ms > 0 {
             // Registries remove the parts of an image when its tag has moved, so cached tags are checked again.

@@ -80,7 +80,9 @@ impl Preheater {
             .await;
         let upstream = self.upstreams.get(&repository.registry);
         let mut found = found.map_err(|error| match error.into() {
-            PreheatError::Unavailable(why) if upstream.is_some_and(|it| it.is_out_of_reach()) => {
+            PreheatError::Unavailable(why)
+                if upstream.is_some_and(|it| it.status(None).is_out_of_reach) =>
+            {
                 PreheatError::OutOfReach(why)
             }
             error => error,

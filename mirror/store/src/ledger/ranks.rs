@@ -3,6 +3,7 @@
 //! | rank, lowest first | content |
 //! |---|---|
 //! | *cached* | without a claim |
+//! | *in use* | of an image that the container runtime has |
 //! | *preferred* | of a pinned image |
 //! | *irreplaceable* | a counted copy of an import, an upload, or a protected file with a TTL |
 //!
@@ -26,7 +27,9 @@ const MAX_UPLOADS: usize = 64;
 pub(crate) enum BlobRank {
     /// A registry or other nodes can send it again.
     Cached,
-    /// The same, but of an image that the operator has pinned: it is evicted only when no cached blob is left.
+    /// Of an image that the container runtime has. A runtime that discards layers has no copy, and no pull refreshes this one.
+    InUse,
+    /// Of an image that the operator has pinned.
     Preferred,
     /// It may be the only copy. No content evicts it, and it stays in a file of the store's own.
     Irreplaceable,
@@ -37,6 +40,7 @@ pub(crate) enum BlobRank {
 pub(super) struct BlobClaims {
     ttls: TtlTable,
     preferred: HashSet<Digest>,
+    in_use: HashSet<Digest>,
     listed: ListedBlobs,
     /// The listed blobs of which this node has one of the cluster's counted copies.
     counted: HashSet<Digest>,
@@ -56,6 +60,8 @@ impl BlobClaims {
             BlobRank::Irreplaceable
         } else if self.preferred.contains(digest) {
             BlobRank::Preferred
+        } else if self.in_use.contains(digest) {
+            BlobRank::InUse
         } else {
             BlobRank::Cached
         }
@@ -101,6 +107,16 @@ impl Ledger {
         let changed = &self.claims.preferred ^ &blobs;
         self.claims.preferred = blobs;
         self.rerank(&changed);
+    }
+
+    pub(crate) fn set_in_use(&mut self, blobs: HashSet<Digest>) {
+        let changed = &self.claims.in_use ^ &blobs;
+        self.claims.in_use = blobs;
+        self.rerank(&changed);
+    }
+
+    pub(crate) fn is_in_use(&self, digest: &Digest) -> bool {
+        self.claims.in_use.contains(digest)
     }
 
     // Files with a TTL.

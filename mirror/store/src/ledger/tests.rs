@@ -130,3 +130,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_runtimes_images_are_evicted_after_newer_content_and_before_pins() {
+    let mut ledger = Ledger::new();
+    for number in 0..4 {
+        assert!(evict_and_reserve(&mut ledger, KIB));
+        hold(&mut ledger, number, KIB);
+    }
+    ledger.set_preferred([digest(0)].into());
+    ledger.set_in_use([digest(0), digest(1), digest(2)].into());
+    // The runtime has removed an image.
+    ledger.set_in_use([digest(0), digest(1)].into());
+    let victims = std::iter::from_fn(|| ledger.next_victim()).map(|it| it.digest());
+    assert_eq!(Vec::from_iter(victims), [2, 3, 1, 0].map(digest));
+}

@@ -208,3 +208,32 @@ fn no_flood_displaces_a_protected_record() {
         );
     }
 }
+
+#[test]
+fn a_tag_of_an_earlier_version_opens_and_its_renewal_lasts_until_the_tag_moves() {
+    let tag: Tag = "v1".parse().unwrap();
+    let record = |number| TagRecord {
+        digest: blob(number),
+        checked_ms: 1,
+    };
+    // As 0.4.0 writes it.
+    let old = with_protection(record(1).encode(), true);
+    let mut changes = vec![IndexChange::set(
+        IndexTable::Tags,
+        tag_key(&repository(0), &tag),
+        old,
+    )];
+    let reopened = |changes: &[IndexChange]| {
+        let records = StoreRecords::load(&index(changes));
+        let aged = &records.repositories[&repository(0)].tags[&tag];
+        (aged.record.digest, aged.is_protected, aged.renewed_ms)
+    };
+    assert_eq!(reopened(&changes), (blob(1), true, 0));
+    let mut records = StoreRecords::load(&index(&changes));
+    let entry = records.repositories.get_mut(&repository(0)).unwrap();
+    entry.tags.get_mut(&tag).unwrap().renewed_ms = 7;
+    changes.extend(records.set_tag(&repository(0), &tag, &record(1), 8));
+    assert_eq!(reopened(&changes), (blob(1), true, 7));
+    changes.extend(records.set_tag(&repository(0), &tag, &record(2), 9));
+    assert_eq!(reopened(&changes), (blob(2), true, 0));
+}

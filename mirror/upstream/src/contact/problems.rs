@@ -41,7 +41,7 @@ impl Upstreams {
         // An unknown name may be a user's typing error.
         let is_reported = is_real
             || cause != ConnectCause::UnknownName
-            || upstream.responded_at().is_some()
+            || upstream.contacts().responded_at().is_some()
             || self.table().registries.contains_key(upstream.name())
             || contact.state.lock().is_reported(Instant::now());
         if is_reported {

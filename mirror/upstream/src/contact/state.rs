@@ -7,6 +7,7 @@ use darner_proto::timeouts::SLOW_REGISTRY;
 use tokio::time::Instant;
 
 use super::failure::ConnectCause;
+use super::hang::Silence;
 
 /// A connection that fails sooner costs a client no wait, so each request tries for itself.
 const QUICK_FAILURE: Duration = Duration::from_secs(1);
@@ -39,6 +40,8 @@ pub(super) struct ContactState {
     /// The longest time of the recent responses.
     usual: Duration,
     outage: Option<ContactOutage>,
+    /// Set while a probe is without a response.
+    pub(super) silence: Option<Silence>,
 }
 
 #[derive(Debug)]
@@ -52,7 +55,7 @@ struct ContactOutage {
 
 impl ContactState {
     pub(super) fn answered(&mut self, now: Instant) {
-        (self.answered_at, self.outage) = (Some(now), None);
+        (self.answered_at, self.outage, self.silence) = (Some(now), None, None);
     }
 
     /// One late response, as at the end of an outage, changes the usual time little.

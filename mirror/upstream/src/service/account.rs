@@ -63,6 +63,10 @@ async fn manifest(mut request: RegistryRequest, next: RegistryService) -> Regist
         Err(fault) if fault.is_limit() => fault,
         result => return result,
     };
+    // Registries limit `GET` and `HEAD` separately, so this is no repeat.
+    if let Some(budget) = &request.budget {
+        budget.attempts().record(request.sender(), None);
+    }
     let head = next
         .send(request.clone().head())
         .await

@@ -81,6 +81,9 @@ impl Authentication {
             },
             ..self.request.clone()
         };
+        if let Some(budget) = request.counted_at(&self.endpoint) {
+            budget.attempts().spend();
+        }
         let response = self.next.send(request.clone()).await?;
         let Some(url) = &response.storage else {
             if request.kind() == UpstreamRequestKind::Manifest {

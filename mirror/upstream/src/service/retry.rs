@@ -1,19 +1,20 @@
 //! Repeats a request after a transient failure. The pauses begin at 200 ms, unless `Retry-After` names a longer one.
 //!
-//! A download waits out rate limits in its reader, which tells the other nodes why it waits.
+//! A download waits out rate limits in its reader, which tells the other nodes why it waits. A request for a manifest is
+//! sent only as long as the client's [budget](crate::RequestBudget) admits it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::timeouts::SLOW_REGISTRY;
 use darner_service::telemetry::with_causes;
+use http::StatusCode;
 use http::header::RANGE;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
 use crate::metrics::UpstreamRequestKind;
-use crate::overdue::Overdue;
 use crate::request::{RegistryRequest, RequestAccount};
 use crate::service::{RegistryResult, RegistryService};
 use crate::timeouts;
@@ -89,10 +90,48 @@ pub(super) async fn send(
     request: RegistryRequest,
     next: RegistryService,
 ) -> RegistryResult {
+    request.admit(&endpoint)?;
+    let result = with_retries(&endpoint, &request, &next).await;
+    if request.reads_blob() && !endpoint.is_cache {
+        let transport = &endpoint.transport;
+        match &result {
+            Ok(response) if response.status.is_success() => transport.counts.downloaded(),
+            Ok(_) => {}
+            Err(fault) => transport.counts.failed_download(fault),
+        }
+    }
+    result
+}
+
+/// Tells the budget how a request has ended. A challenge shows nothing, since a gateway may send it for a registry that fails.
+fn record_attempt(endpoint: &Endpoint, request: &RegistryRequest, result: &RegistryResult) {
+    let Some(mut attempts) = request.counted_at(endpoint).map(|it| it.attempts()) else {
+        return;
+    };
+    match result {
+        Ok(response) if response.status == StatusCode::UNAUTHORIZED => {}
+        Ok(_) => attempts.record(request.sender(), None),
+        Err(fault) if fault.is_outage() => {
+            if matches!(fault, UpstreamFault::Token(_)) {
+                attempts.spend();
+            }
+            attempts.record(request.sender(), Some(fault.cause()));
+        }
+        Err(_) => {}
+    }
+}
+
+async fn with_retries(
+    endpoint: &Endpoint,
+    request: &RegistryRequest,
+    next: &RegistryService,
+) -> RegistryResult {
     let (mut pauses, began_at) = (RetryPauses::default(), Instant::now());
     loop {
         let sent_at = Instant::now();
-        let fault = match next.send(request.clone()).await {
+        let result = next.send(request.clone()).await;
+        record_attempt(endpoint, request, &result);
+        let fault = match result {
             Ok(response) => return Ok(response),
             Err(fault) => fault,
         };
@@ -106,7 +145,8 @@ pub(super) async fn send(
         if pauses.retries > 0 && fault.is_unreachable() {
             failures.record_silence(&repository);
         }
-        let Some(pause) = pauses.of_request(&request, &fault, is_requeued) else {
+        let pause = pauses.of_request(request, &fault, is_requeued);
+        let Some(pause) = pause.filter(|_| request.admit(endpoint).is_ok()) else {
             return Err(fault);
         };
         // Content by digest cannot be outdated, so held content need not wait for all retries.
@@ -116,7 +156,7 @@ pub(super) async fn send(
             pause > timeouts::RETRY_DELAYS.first || failures.is_silent(&repository)
         };
         if has_had_its_time {
-            Overdue::report();
+            request.report_overdue();
         }
         tracing::debug!(registry = %endpoint.transport.registry(), fault = %with_causes(&fault), delay = ?pause, "retrying an upstream request");
         sleep(pause).await;

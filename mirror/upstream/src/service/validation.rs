@@ -15,7 +15,6 @@ use crate::body::UpstreamBody;
 use crate::content::ManifestHead;
 use crate::endpoint::Endpoint;
 use crate::error::{UpstreamFault, is_verdict};
-use crate::overdue::Overdue;
 use crate::request::{
     BlobDownload, EndpointChoice, RegistryRequest, RequestAccount, RequestedObject,
     UpstreamResponse,
@@ -67,7 +66,9 @@ async fn manifest(
             {
                 return Ok(response);
             }
-            Err(fault) if !fault.should_try_get() => return Err(fault),
+            Err(fault) if !fault.should_try_get() || request.admit(endpoint).is_err() => {
+                return Err(fault);
+            }
             Ok(_) | Err(_) => {}
         }
     }
@@ -99,7 +100,7 @@ async fn read_manifest(
     let body = std::mem::replace(&mut response.body, UpstreamBody::here(Bytes::new()));
     let give_up = async {
         sleep(SLOW_REGISTRY).await;
-        Overdue::report();
+        request.report_overdue();
         sleep(timeouts::MANIFEST - SLOW_REGISTRY).await;
     };
     let manifest = tokio::select! {

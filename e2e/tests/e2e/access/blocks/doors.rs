@@ -157,6 +157,7 @@ fn look_up(image: &TestImage, target: ResolveTarget) -> Result<(Door, u16)> {
         target,
         mode: ResolveMode::Owner,
         backoff: Default::default(),
+        attempts: None,
     };
     let body = wire::ResolveRequest::from(&request).encode_to_vec();
     Ok((

@@ -48,6 +48,8 @@ pub(super) struct TrackedPull {
     client: String,
     repository: Repository,
     first_target: PullTarget,
+    /// Why the last request for the first target has got its answer.
+    resolution: &'static str,
     /// `None` until a request was resolved.
     is_private: Option<bool>,
     manifests: Vec<Arc<ManifestListing>>,
@@ -82,6 +84,7 @@ impl TrackedPull {
             client: bounded_text(start.client),
             repository: start.repository.clone(),
             first_target: start.target.clone(),
+            resolution: "",
             is_private: None,
             manifests: Vec::new(),
             layers: Vec::new(),
@@ -180,6 +183,7 @@ impl TrackedPull {
             waits: NamedWaits::default(),
             layer: None,
             problem: None,
+            resolution: "",
             is_answered: false,
         }
     }
@@ -222,6 +226,9 @@ impl TrackedPull {
             .scaled_to(self.share - request.share_before);
         self.waits.add(waits, request.waits.limit.0);
         self.is_abandoned = !request.is_answered;
+        if request.target == self.first_target && !request.resolution.is_empty() {
+            self.resolution = request.resolution;
+        }
         if request.is_answered {
             self.problems
                 .retain(|(target, ..)| *target != request.target);
@@ -426,6 +433,7 @@ impl TrackedPull {
             outcome: self.outcome(),
             problem,
             detail: detail.to_owned(),
+            resolution: self.resolution.to_owned(),
             requests: self.requests,
             bytes,
             waits_ms,

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::names::LookupRefusal;
-use crate::names::tests::with_paused_time;
+use crate::names::tests::{budget, with_paused_time};
 use crate::served_from::ServedFrom;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -78,13 +78,18 @@ struct WorldSources {
 }
 
 impl WorldSources {
-    async fn ask(&self, source: &str, (verdict, delay): (Verdict, u64)) -> Verdict {
+    async fn ask(
+        &self,
+        source: &str,
+        (verdict, delay): (Verdict, u64),
+        budget: &RequestBudget,
+    ) -> Verdict {
         self.asked.lock().push(source.to_owned());
         let delay = Duration::from_millis(delay);
         sleep(delay.min(timeouts::SLOW_REGISTRY)).await;
         if delay > timeouts::SLOW_REGISTRY && source.parse::<usize>().is_err() {
             self.has_failed.store(true, Relaxed);
-            darner_mirror_upstream::Overdue::report();
+            budget.report_overdue();
         }
         sleep(delay.saturating_sub(timeouts::SLOW_REGISTRY)).await;
         self.has_failed
@@ -101,22 +106,22 @@ impl LookupSources for WorldSources {
             (Verdict::Pending, delay) if asked >= MAX_PENDING => (Verdict::Failed, delay),
             other => other,
         };
-        answer(self.ask(id, reply).await, ServedFrom::Seed)
+        answer(self.ask(id, reply, &budget()).await, ServedFrom::Seed)
     }
 
-    async fn probe(&self) -> Result<(), FailureCause> {
-        match self.ask("probe", self.world.head).await {
+    async fn probe(&self, budget: RequestBudget) -> Result<(), FailureCause> {
+        match self.ask("probe", self.world.head, &budget).await {
             Verdict::Failed => Err(FailureCause::Unreachable),
             _ => Ok(()),
         }
     }
 
-    async fn check(&self, method: CheckMethod) -> LookupAnswer {
+    async fn check(&self, method: CheckMethod, budget: RequestBudget) -> LookupAnswer {
         let reply = match method {
-            CheckMethod::Head => self.world.head,
+            CheckMethod::Head | CheckMethod::HeadInRefusal => self.world.head,
             CheckMethod::Get => self.world.get,
         };
-        let verdict = self.ask(&format!("{method:?}"), reply).await;
+        let verdict = self.ask(&format!("{method:?}"), reply, &budget).await;
         self.has_refused
             .fetch_or(matches!(verdict, Verdict::Refused(_)), Relaxed);
         answer(verdict, ServedFrom::Upstream).unwrap()
@@ -128,8 +133,12 @@ impl LookupSources for WorldSources {
             "no request has failed: {:?}",
             self.asked
         );
-        self.ask("records", (Verdict::Found, self.world.last_known.1))
-            .await;
+        self.ask(
+            "records",
+            (Verdict::Found, self.world.last_known.1),
+            &budget(),
+        )
+        .await;
         self.world
             .last_known
             .0
@@ -138,6 +147,10 @@ impl LookupSources for WorldSources {
 
     async fn removed(&self) -> Option<PublicContent> {
         None
+    }
+
+    fn reach(&self) -> RegistryReach {
+        RegistryReach::Open
     }
 
     fn record_owners(&self, _: bool) {}
@@ -154,6 +167,7 @@ impl World {
                     has_refused: false.into(),
                     has_failed: false.into(),
                 },
+                budget: budget(),
                 asker: Asker::Client,
                 is_tag: true,
                 reads_manifest: false,

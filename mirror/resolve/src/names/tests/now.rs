@@ -8,7 +8,7 @@ fn latest() -> Tag {
 
 async fn ordered(node: &ResolverTestNode) -> ResolveReply {
     node.resolver
-        .look_up_now(&repository_named("a"), &v1(), Asker::Client)
+        .look_up_now(&repository_named("a"), &v1(), Asker::Client, &budget())
         .await
         .into()
 }

@@ -148,10 +148,7 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
         found(node.tag(repository, "v1").await);
     }
     let ask = async || {
-        let request =
-            node.resolver
-                .nodes
-                .request(&repository_named("a"), &v1(), ResolveMode::Owner);
+        let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Owner);
         let answer = node.resolver.nodes.ask_node(&seed.host, &request, MINUTE);
         answer.await.expect("an answer")
     };
@@ -171,10 +168,7 @@ async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
         fake.fail(StatusCode::from_u16(status).ok());
         let seed = ResolverTestNode::start("seed", &fake, MINUTE, &[]).await;
         let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, &[]).await;
-        let request =
-            node.resolver
-                .nodes
-                .request(&repository_named("a"), &v1(), ResolveMode::Owner);
+        let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Owner);
         match node
             .resolver
             .nodes

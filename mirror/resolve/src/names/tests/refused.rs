@@ -115,7 +115,12 @@ async fn a_manifest_is_confirmed_by_get_when_its_minutes_are_over() {
     let node = node("me", Role::Seed, &fake, &[]).await;
     let get = async |target| {
         node.resolver
-            .look_up(&repository_named("a"), target, Asker::ClientWithGet)
+            .look_up(
+                &repository_named("a"),
+                target,
+                Asker::ClientWithGet,
+                &budget(),
+            )
             .await
     };
     found(node.tag("a", "v1").await);

@@ -45,7 +45,7 @@ async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
         for target in all_of(&image) {
             let answer = node
                 .resolver
-                .look_up(&repository_named("a"), &target, Asker::Client)
+                .look_up(&repository_named("a"), &target, Asker::Client, &budget())
                 .await;
             match answer {
                 LookupAnswer::Removed(found) => assert!(is_kept && found.stale),
@@ -83,7 +83,7 @@ async fn it_is_not_served_without_keep_removed_or_if_private() {
     for (node, target) in [(&plain, v1()), (&keeping, v1())] {
         let answer = node
             .resolver
-            .look_up(&repository_named("a"), &target, Asker::Client)
+            .look_up(&repository_named("a"), &target, Asker::Client, &budget())
             .await;
         assert!(
             matches!(
@@ -119,7 +119,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
         for target in all_of(&image) {
             let answer = node
                 .resolver
-                .look_up(&repository_named("a"), &target, Asker::Client)
+                .look_up(&repository_named("a"), &target, Asker::Client, &budget())
                 .await;
             assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
@@ -152,7 +152,7 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
         assert!(removed.await.is_some());
         let answer = node
             .resolver
-            .look_up(&repository_named("a"), &target, Asker::Client)
+            .look_up(&repository_named("a"), &target, Asker::Client, &budget())
             .await;
         assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
     }

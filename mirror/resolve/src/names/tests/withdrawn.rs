@@ -12,7 +12,7 @@ async fn node(name: &str, role: Role, fake: &MockRegistry, owners: &[Host]) -> R
 async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
     match node
         .resolver
-        .look_up(&repository_named("a"), target, Asker::Client)
+        .look_up(&repository_named("a"), target, Asker::Client, &budget())
         .await
     {
         LookupAnswer::Found(_) => true,
@@ -45,7 +45,12 @@ async fn a_deleted_name_stays_deleted_and_others_are_still_served() {
         age(&node);
         let answer = node
             .resolver
-            .look_up(&repository_named("a"), &targets[deleted], Asker::Client)
+            .look_up(
+                &repository_named("a"),
+                &targets[deleted],
+                Asker::Client,
+                &budget(),
+            )
             .await;
         assert!(
             matches!(
@@ -80,7 +85,7 @@ async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
     for target in [v1(), layer.clone()] {
         let answer = mirror
             .resolver
-            .look_up(&repository_named("a"), &target, Asker::Client)
+            .look_up(&repository_named("a"), &target, Asker::Client, &budget())
             .await;
         assert!(
             matches!(
@@ -157,7 +162,7 @@ async fn an_older_answer_of_another_node_is_not_taken() {
         let (holders, repository) = (std::slice::from_ref(&holder.host), repository_named("a"));
         for target in [v1(), ResolveTarget::Blob(image.layer)] {
             node.resolver
-                .look_up(&repository, &target, Asker::Client)
+                .look_up(&repository, &target, Asker::Client, &budget())
                 .await;
             let limit = StalenessLimit::Stretched;
             let answer = node
@@ -203,6 +208,7 @@ async fn the_next_seed_drops_its_fresh_copy() {
             &repository,
             &ResolveTarget::Manifest(Reference::Tag(tag)),
             Asker::Client,
+            &budget(),
         )
         .await;
     assert!(

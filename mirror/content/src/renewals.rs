@@ -1,0 +1,77 @@
+//! [Renews](darner_mirror_resolve::names::Resolver::renew) the names of the public images that this node holds, since no pull
+//! does that for an image that simply runs.
+//!
+//! It is the same for images in containerd, for those from before the install, and for the store of a Docker or Podman host.
+
+mod held_names;
+mod schedule;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use darner_mirror_resolve::names::RenewalOutcome;
+use darner_service::backoff::Pauses;
+use darner_service::clock::now_ms;
+use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
+use tokio::time::sleep;
+
+use crate::ContentService;
+use schedule::RenewalSchedule;
+
+/// By then the node has found its seeds, and has scanned the runtime's folder.
+const FIRST_ROUND_AFTER: Duration = Duration::from_secs(3);
+/// Between rounds: the longest pause, unless a registry has not answered.
+const ROUND_PAUSES: Pauses = Pauses::new(Duration::from_secs(60), Duration::from_secs(3600));
+/// Between names, since all nodes of a cluster may begin at the same time.
+const PAUSE: Duration = Duration::from_millis(100);
+/// After this many failures in one round, a registry's other names wait for the next.
+const MAX_FAILURES: usize = 3;
+
+impl ContentService {
+    /// Runs until the process drains.
+    pub async fn renew_names(self, shutdown: ProcessShutdown) {
+        let rounds = async {
+            let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
+            sleep(FIRST_ROUND_AFTER).await;
+            loop {
+                if Box::pin(self.renew_due_names(&mut schedule)).await {
+                    retry_after = Duration::ZERO;
+                    sleep(ROUND_PAUSES.longest).await;
+                } else {
+                    retry_after = ROUND_PAUSES.after(retry_after);
+                    sleep(retry_after).await;
+                }
+            }
+        };
+        tokio::select! {
+            () = rounds => {}
+            () = shutdown.draining() => {}
+        }
+    }
+
+    /// Returns whether the registries have answered for all.
+    async fn renew_due_names(&self, schedule: &mut RenewalSchedule) -> bool {
+        let (resolver, mut failures) = (&self.0.resolver, HashMap::new());
+        for name in schedule.due(self.held_names().await, now_ms()) {
+            let (repository, target) = (&name.repository, name.target());
+            let failed: &mut usize = failures.entry(repository.registry.clone()).or_default();
+            if *failed == MAX_FAILURES {
+                continue;
+            }
+            let outcome = resolver.renew(&name).boxed().await;
+            tracing::debug!(source = %repository, name = %name.reference, ?outcome, "checked a held name");
+            schedule.record(&name, outcome, now_ms());
+            match outcome {
+                RenewalOutcome::Exists(_) => {
+                    self.protect_in_cluster(repository, &target);
+                    self.keep_proofs(repository, &target);
+                }
+                RenewalOutcome::Refused => {}
+                RenewalOutcome::Unanswered => *failed += 1,
+            }
+            sleep(PAUSE).await;
+        }
+        failures.values().all(|failed| *failed == 0)
+    }
+}

@@ -1,0 +1,131 @@
+//! Renewals keep a held name ready for an outage, and never move it.
+
+use darner_mirror_store::TagRecord;
+use darner_mock::{InjectedFault, InjectionRule};
+
+use super::*;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+async fn node(name: &str, role: Role, fake: &MockRegistry, owners: &[Host]) -> ResolverTestNode {
+    ResolverTestNode::start_as((name, role), fake, Duration::ZERO, owners).await
+}
+
+/// Dates the node's pull of `a:v1` two days back.
+fn pulled_long_ago(node: &ResolverTestNode, digest: Digest) -> HeldName {
+    let (repository, checked_ms) = (repository_named("a"), now_ms() - 2 * DAY_MS);
+    let record = TagRecord { digest, checked_ms };
+    node.store.set_public(&repository, checked_ms).unwrap();
+    node.store
+        .set_tag(&repository, &"v1".parse().unwrap(), &record)
+        .unwrap();
+    HeldName {
+        repository,
+        reference: "v1".parse().unwrap(),
+        digest,
+        pulled_ms: checked_ms,
+    }
+}
+
+async fn held_digest(node: &ResolverTestNode) -> Option<Digest> {
+    match node.held("a", v1()).await {
+        ResolveReply::Found(found) => Some(found.digest),
+        _ => None,
+    }
+}
+
+#[tokio::test]
+async fn one_head_renews_a_tag_for_all_holders_and_a_second_one_after_it_has_moved() {
+    for has_moved in [false, true] {
+        let fake = MockRegistry::start();
+        let pulled = fake.image("a", 10).manifest;
+        let seed = node("seed", Role::Seed, &fake, &[]).await;
+        let seeds = std::slice::from_ref(&seed.host);
+        let mirrors = [
+            node("one", Role::Mirror, &fake, seeds).await,
+            node("two", Role::Mirror, &fake, seeds).await,
+        ];
+        for mirror in &mirrors {
+            found(mirror.tag("a", "v1").await);
+        }
+        if has_moved {
+            fake.tag(
+                "a",
+                "v1",
+                fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#),
+            );
+        }
+        let (heads, gets) = (fake.asked("HEAD "), fake.asked("GET "));
+        pulled_long_ago(&seed, pulled);
+        for mirror in &mirrors {
+            let name = pulled_long_ago(mirror, pulled);
+            assert_eq!(held_digest(mirror).await, None);
+            assert!(matches!(
+                mirror.resolver.renew(&name).await,
+                RenewalOutcome::Exists(_)
+            ));
+            assert_eq!(held_digest(mirror).await, Some(pulled));
+        }
+        assert_eq!(held_digest(&seed).await, Some(pulled));
+        assert_eq!(fake.asked("HEAD "), heads + 1 + usize::from(has_moved));
+        assert_eq!(fake.asked("GET "), gets);
+    }
+}
+
+#[tokio::test]
+async fn a_renewal_withdraws_what_the_registry_has_deleted_or_made_private() {
+    for turns_private in [false, true] {
+        let fake = MockRegistry::start();
+        let pulled = fake.image("a", 10).manifest;
+        let seed = node("seed", Role::Seed, &fake, &[]).await;
+        let mirror = node("me", Role::Mirror, &fake, std::slice::from_ref(&seed.host)).await;
+        found(mirror.tag("a", "v1").await);
+        if turns_private {
+            fake.make_private("a")
+        } else {
+            fake.remove("a")
+        }
+        pulled_long_ago(&seed, pulled);
+        let name = pulled_long_ago(&mirror, pulled);
+        assert_eq!(mirror.resolver.renew(&name).await, RenewalOutcome::Refused);
+        for node in [&seed, &mirror] {
+            let store = &node.store;
+            let withdrawn = [None, Some(&v1())].map(|it| store.withdrawn_at(&name.repository, it));
+            assert!(withdrawn.iter().any(Option::is_some), "{}", node.host.id);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_head_does_not_bring_back_a_manifest_whose_get_is_blocked() {
+    let fake = MockRegistry::start();
+    let pulled = fake.image("a", 10).manifest;
+    let node = node("me", Role::Seed, &fake, &[]).await;
+    found(node.tag("a", "v1").await);
+    let name = pulled_long_ago(&node, pulled);
+    let by_digest = v1().by_digest(pulled);
+    node.store
+        .withdraw(&name.repository, Some(&by_digest), now_ms() - DAY_MS)
+        .await;
+    fake.rule(InjectionRule::new(
+        format!("/manifests/{pulled}"),
+        InjectedFault::Status(412),
+    ));
+    assert_eq!(node.resolver.renew(&name).await, RenewalOutcome::Refused);
+    assert_eq!(held_digest(&node).await, None);
+}
+
+#[tokio::test]
+async fn a_holders_claim_does_not_outrank_a_seeds_own_record() {
+    let fake = MockRegistry::start();
+    let pulled = fake.image("a", 10).manifest;
+    let seed = node("seed", Role::Seed, &fake, &[]).await;
+    found(seed.tag("a", "v1").await);
+    pulled_long_ago(&seed, pulled);
+    let claim = darner_proto::peer::HeldDigest {
+        digest: fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#),
+        age_ms: 0,
+    };
+    let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Renew(claim));
+    assert_eq!(found(seed.resolver.answer(request).await).digest, pulled);
+}

@@ -1,0 +1,66 @@
+//! All that callers can learn of a registry's recent failures. It may shorten a wait, and never stands in for an answer.
+
+use std::time::{Duration, Instant};
+
+use darner_proto::name::RepositoryName;
+
+use crate::Upstream;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RegistryStatus {
+    pub reach: RegistryReach,
+    /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
+    pub responded_at: Option<Instant>,
+    /// Whether the last request for the repository has got no answer.
+    pub is_silent: bool,
+    /// The rest of the longest `Retry-After` for the repository.
+    pub limited_for: Duration,
+    pub missing_host: Option<MissingHost>,
+    /// Whether no setting names the registry, and it has never answered this node. It may need settings.
+    pub is_out_of_reach: bool,
+}
+
+/// The state of the registry's own host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RegistryReach {
+    /// It answers, or fails without a wait.
+    Open,
+    /// It answers no request, and neither a probe of `/v2/`.
+    Hanging,
+    /// Connections fail after a wait.
+    CutOff,
+}
+
+/// A host that this node cannot connect to, although it can connect to the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissingHost {
+    /// A runtime may have a route there.
+    TokenService,
+    /// It has never answered this node, and a client was refused because of that.
+    Storage,
+}
+
+impl RegistryStatus {
+    pub fn is_cut_off(&self) -> bool {
+        self.reach == RegistryReach::CutOff
+    }
+}
+
+impl Upstream {
+    /// The hub needs no repository.
+    pub fn status(&self, repository: Option<&RepositoryName>) -> RegistryStatus {
+        let transport = &self.inner.registry.transport;
+        let (failures, hosts) = (&transport.failures, &transport.failures.hosts);
+        let repository = repository.map(|name| transport.origin.repository(name));
+        let repository = repository.unwrap_or_default();
+        let (reach, responded_at) = (hosts.reach(), hosts.responded_at());
+        RegistryStatus {
+            reach,
+            responded_at: responded_at.map(tokio::time::Instant::into_std),
+            is_silent: reach != RegistryReach::Open || failures.is_silent(&repository),
+            limited_for: failures.limited_for(&repository),
+            missing_host: hosts.missing(),
+            is_out_of_reach: self.inner.setup.is_unnamed && responded_at.is_none(),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! What the client makes of a registry that fails as a whole.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use darner_proto::peer::FailureCause;
+use darner_proto::timeouts::SLOW_REGISTRY;
+use tokio::time::{Instant, sleep};
+
+use super::*;
+
+fn budget() -> RequestBudget {
+    RequestBudget::until(Instant::now() + Duration::from_secs(10))
+}
+
+async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
+    upstream
+        .head_manifest(&repository(), &tag(), Access::Anonymous)
+        .await
+}
+
+/// How long a request for a tag takes to be overdue.
+async fn time_until_overdue(upstream: &Upstream) -> Duration {
+    let sent_at = Instant::now();
+    let mut request = Watched::new(&budget(), |budget| async move {
+        head(&upstream.within(&budget)).await
+    });
+    assert!(request.in_time().await.is_none());
+    sent_at.elapsed()
+}
+
+#[tokio::test]
+async fn repeated_calls_within_one_budget_leave_attempts_for_the_account() {
+    let registry = MockServer::start(|_| answer(503, &[], ""));
+    let upstream = plain(&registry).within(&budget());
+    for _ in 0..5 {
+        assert_eq!(
+            head(&upstream).await.unwrap_err().failure_cause(),
+            FailureCause::Status(503)
+        );
+    }
+    assert_eq!(registry.seen().len(), 6);
+    let own = RegistryRequest::get(&repository(), RequestedObject::Manifest(tag()));
+    let own = own.authorized(Some(HeaderValue::from_static("Bearer own")), None);
+    upstream.forward(own).await.unwrap_err();
+    assert_eq!(registry.seen().len(), 7);
+}
+
+#[tokio::test]
+async fn a_404_is_an_outage_while_the_gateway_has_no_route_for_v2_either() {
+    let has_route = Arc::new(AtomicBool::new(false));
+    let routes = has_route.clone();
+    let registry = MockServer::start(move |seen| {
+        let is_answered = seen.path == "/v2/" && routes.load(Ordering::SeqCst);
+        answer(if is_answered { 200 } else { 404 }, &[], "")
+    });
+    let upstream = plain(&registry);
+    upstream.check_route().await.unwrap_err();
+    assert_eq!(
+        head(&upstream).await.unwrap_err().failure_cause(),
+        FailureCause::NO_ROUTE
+    );
+    assert_eq!(
+        head(&upstream).await.unwrap_err().kind(),
+        UpstreamErrorKind::Unavailable
+    );
+    has_route.store(true, Ordering::SeqCst);
+    assert_eq!(
+        head(&upstream).await.unwrap_err().kind(),
+        UpstreamErrorKind::NotFound
+    );
+    let before = registry.seen().len();
+    assert_eq!(
+        head(&upstream).await.unwrap_err().kind(),
+        UpstreamErrorKind::NotFound
+    );
+    assert_eq!(
+        registry.seen().len(),
+        before + 1,
+        "a missing tag costs one request again"
+    );
+}
+
+#[tokio::test]
+async fn a_tag_gets_less_time_only_while_the_probe_hangs_too() {
+    let wait_of_second = async |answers_probes: bool| {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let registry = MockServer::serve(listener, move |seen| {
+            let is_answered = answers_probes && seen.path == "/v2/";
+            async move {
+                if !is_answered {
+                    sleep(100 * SLOW_REGISTRY).await;
+                }
+                answer(200, &[], "")
+            }
+        });
+        let upstream = plain(&registry);
+        assert!(time_until_overdue(&upstream).await >= SLOW_REGISTRY);
+        let hangs = upstream.status(None).reach == RegistryReach::Hanging;
+        (hangs, time_until_overdue(&upstream).await < SLOW_REGISTRY)
+    };
+    let waits = tokio::join!(wait_of_second(false), wait_of_second(true));
+    assert_eq!(waits, ((true, true), (false, false)));
+}
+
+#[tokio::test]
+async fn failing_blobs_are_a_problem_although_manifests_work() {
+    let works = Arc::new(AtomicBool::new(false));
+    let storage_works = works.clone();
+    let registry = MockServer::start(move |seen| match seen.path.contains("/blobs/") {
+        true if storage_works.load(Ordering::SeqCst) => answer(200, &[], "x"),
+        true => answer(503, &[], ""),
+        false => answer(200, &[], r#"{"mediaType":"a/b"}"#),
+    });
+    let client = client(settings(registry.url()));
+    let (problem, digest) = (client.upstreams.watch_downloads(), Digest::sha256(b"x"));
+    let pull = async || {
+        let blob = client.upstream.blob(&repository(), &digest, 0..1, 1).await;
+        head(&client.upstream).await.unwrap();
+        blob.is_ok()
+    };
+    assert!(!pull().await && problem().is_none());
+    assert!(!pull().await && problem().is_some_and(|text| text.contains("503")));
+    works.store(true, Ordering::SeqCst);
+    assert!(pull().await && problem().is_none());
+}
