@@ -8,7 +8,7 @@ use darner_mirror_resolve::access::checker::{
     AccessChecker, AccessRequest, GrantedContent, OwnAnswer,
 };
 use darner_mirror_resolve::access::is_basic;
-use darner_mirror_resolve::access::logins::{ClientLogin, LoginOutcome};
+use darner_mirror_resolve::access::logins::{ClientLogin, LoginEvidence, LoginOutcome};
 use darner_mirror_resolve::access::renewal::{RenewingAccount, WaitingLogin};
 use darner_mirror_resolve::names::{Asker, LookupAnswer, PublicContent, RefusalKind, digest_of};
 use darner_mirror_upstream::{
@@ -542,13 +542,11 @@ impl<'a> ResolveCall<'a> {
                 }
             });
             let answer = answer.await;
-            if let (Some(login), Some(OwnAnswer::Granted(_) | OwnAnswer::Refused(_))) =
-                (self.login(), &answer)
+            if let Some(login) = self.login()
+                && let Some(evidence) = answer.as_ref().and_then(|it| self.evidence_of(it))
             {
-                self.service
-                    .logins()
-                    .record_answer(self.repository, login, credential)
-                    .await;
+                let logins = self.service.logins();
+                logins.record_answer(self.repository, login, credential, evidence).await;
             }
             let late = if self.is_silent() {
                 FailureCause::TimedOut
@@ -577,6 +575,21 @@ impl<'a> ResolveCall<'a> {
             None if self.has_followed_challenge() => OwnReply::NoCredentials(None),
             credential => send(credential).await,
         }
+    }
+
+    fn evidence_of(&self, answer: &OwnAnswer) -> Option<LoginEvidence> {
+        Some(match answer {
+            OwnAnswer::Granted(_) if self.caller.is_head => LoginEvidence::Answered,
+            OwnAnswer::Granted(_) => LoginEvidence::Read,
+            // Clients ask for signatures and tags that do not exist.
+            OwnAnswer::Refused(refusal)
+                if refusal.status != StatusCode::UNAUTHORIZED && !self.checker()?.knows(self.repository, self.target) =>
+            {
+                LoginEvidence::Answered
+            }
+            OwnAnswer::Refused(_) => LoginEvidence::Revoked,
+            OwnAnswer::Undescribed | OwnAnswer::Outage(_) => return None,
+        })
     }
 
     async fn is_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
@@ -610,8 +623,13 @@ impl AnswerSources for ResolveCall<'_> {
     fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>> {
         Box::pin(async {
             let is_public = |repository: &Repository| self.service.0.resolver.is_public(repository);
-            self.checker()?
-                .in_outage(self.last_request().await?, is_public)
+            let checker = self.checker()?;
+            if let Some(granted) = checker.in_outage(self.last_request().await?, is_public) {
+                return Some(granted);
+            }
+            let reader = self.service.logins().last_reader(self.repository, self.login()?).await?;
+            self.may_send(&reader).then_some(())?;
+            checker.in_outage(self.request(Some(reader)), is_public)
         })
     }
 

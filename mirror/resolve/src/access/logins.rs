@@ -53,11 +53,26 @@ pub struct ClientLogins {
 #[derive(Clone)]
 struct LoginSession {
     header: Option<HeaderValue>,
-    /// The last header of this login that the registry has answered. A token service may outlast the registry, and its new
-    /// tokens have no grants.
-    answered: Arc<Mutex<Option<HeaderValue>>>,
+    answered: Arc<Mutex<AnsweredHeaders>>,
     began_at: Instant,
     life: Duration,
+}
+
+/// The headers of one login that may have grants. A token service may outlast the registry, and its new tokens have none.
+#[derive(Default)]
+struct AnsweredHeaders {
+    last: Option<HeaderValue>,
+    /// The last one that was sent content. A runtime that only checks a tag does so with a new token.
+    reader: Option<HeaderValue>,
+}
+
+/// What the registry's answer to a request shows about its login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LoginEvidence {
+    Read,
+    Revoked,
+    /// A successful `HEAD`, or the refusal of something that the login never had.
+    Answered,
 }
 
 impl ClientLogin {
@@ -100,7 +115,7 @@ impl ClientLogins {
     pub fn new(shutdown: &ProcessShutdown) -> Self {
         // The key and the cache entry take about 512 bytes.
         let size =
-            |session: &LoginSession| 512 + 2 * session.header.as_ref().map_or(0, HeaderValue::len);
+            |session: &LoginSession| 512 + 3 * session.header.as_ref().map_or(0, HeaderValue::len);
         Self {
             sessions: Arc::new(LazyCache::recently_used(
                 MAX_SESSION_BYTES,
@@ -184,7 +199,13 @@ impl ClientLogins {
     /// The header under which the login may have a grant for an outage.
     pub async fn last(&self, repository: &Repository, login: &ClientLogin) -> Option<HeaderValue> {
         let session = self.sessions.get(&login.key(repository)).await?;
-        session.answered.lock().clone().or(session.header)
+        session.answered.lock().last.clone().or(session.header)
+    }
+
+    /// The last header of the login that was sent content, unless the registry has refused the login since.
+    pub async fn last_reader(&self, repository: &Repository, login: &ClientLogin) -> Option<HeaderValue> {
+        let session = self.sessions.get(&login.key(repository)).await?;
+        session.answered.lock().reader.clone()
     }
 
     /// The registry has granted or refused a request with this header of the login.
@@ -193,9 +214,16 @@ impl ClientLogins {
         repository: &Repository,
         login: &ClientLogin,
         header: Option<HeaderValue>,
+        evidence: LoginEvidence,
     ) {
         if let Some(session) = self.sessions.get(&login.key(repository)).await {
-            *session.answered.lock() = header;
+            let mut answered = session.answered.lock();
+            match evidence {
+                LoginEvidence::Read => answered.reader.clone_from(&header),
+                LoginEvidence::Revoked => answered.reader = None,
+                LoginEvidence::Answered => {}
+            }
+            answered.last = header;
         }
     }
 
