@@ -9,7 +9,8 @@ mod schedule;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use darner_mirror_resolve::names::RenewalOutcome;
+use darner_mirror_resolve::names::{HeldName, RenewalOutcome};
+use darner_proto::name::Reference;
 use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
@@ -66,6 +67,14 @@ impl ContentService {
                 RenewalOutcome::Exists(_) => {
                     self.protect_in_cluster(repository, &target);
                     self.keep_proofs(repository, &target);
+                }
+                // The image may be gone with its tag, or still run by digest.
+                RenewalOutcome::Refused if matches!(name.reference, Reference::Tag(_)) => {
+                    let by_digest = HeldName {
+                        reference: Reference::Digest(name.digest),
+                        ..name.clone()
+                    };
+                    resolver.renew(&by_digest).boxed().await;
                 }
                 RenewalOutcome::Refused => {}
                 RenewalOutcome::Unanswered => *failed += 1,

@@ -546,7 +546,9 @@ impl<'a> ResolveCall<'a> {
                 && let Some(evidence) = answer.as_ref().and_then(|it| self.evidence_of(it))
             {
                 let logins = self.service.logins();
-                logins.record_answer(self.repository, login, credential, evidence).await;
+                logins
+                    .record_answer(self.repository, login, credential, evidence)
+                    .await;
             }
             let late = if self.is_silent() {
                 FailureCause::TimedOut
@@ -583,7 +585,8 @@ impl<'a> ResolveCall<'a> {
             OwnAnswer::Granted(_) => LoginEvidence::Read,
             // Clients ask for signatures and tags that do not exist.
             OwnAnswer::Refused(refusal)
-                if refusal.status != StatusCode::UNAUTHORIZED && !self.checker()?.knows(self.repository, self.target) =>
+                if refusal.status != StatusCode::UNAUTHORIZED
+                    && !self.checker()?.knows(self.repository, self.target) =>
             {
                 LoginEvidence::Answered
             }
@@ -627,7 +630,11 @@ impl AnswerSources for ResolveCall<'_> {
             if let Some(granted) = checker.in_outage(self.last_request().await?, is_public) {
                 return Some(granted);
             }
-            let reader = self.service.logins().last_reader(self.repository, self.login()?).await?;
+            let reader = self
+                .service
+                .logins()
+                .last_reader(self.repository, self.login()?)
+                .await?;
             self.may_send(&reader).then_some(())?;
             checker.in_outage(self.request(Some(reader)), is_public)
         })

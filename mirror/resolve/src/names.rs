@@ -335,7 +335,15 @@ impl Resolver {
         };
         let mut reply = answer.into();
         if let ResolveReply::Unavailable { withdrawal, .. } = &mut reply {
-            *withdrawal = self.nodes.records.withdrawal(repository, target);
+            let records = &self.nodes.records;
+            // A tag that has moved cannot be renewed once the registry has deleted the holder's image.
+            let of_image = || match request.mode {
+                ResolveMode::Renew(held) => {
+                    records.withdrawal(repository, &target.by_digest(held.digest))
+                }
+                _ => None,
+            };
+            *withdrawal = records.withdrawal(repository, target).or_else(of_image);
         }
         reply
     }

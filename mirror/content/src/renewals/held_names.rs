@@ -1,12 +1,14 @@
 //! Lists the names of the public images that this node holds.
 //!
-//! An image counts if the node has its manifest and any of its blobs: other nodes may have the rest. Its names are its tags, or
-//! its digest if it has none. Names that only pods have asked for are left out, and so are models and lists of referrers.
+//! An image counts if the node has its manifest, and its config or its last layer. Other nodes may have the rest, and a base
+//! layer alone may be there for another image. Its names are its tags, or its digest if it has none.
+//!
+//! Names that only pods have asked for are left out, and so are models and lists of referrers.
 
 use std::collections::{HashMap, HashSet};
 
 use darner_mirror_limits::upstream::MAX_RENEWED_NAMES;
-use darner_mirror_resolve::names::{HeldName, MAX_MANIFEST, links};
+use darner_mirror_resolve::names::{HeldName, MAX_MANIFEST};
 use darner_mirror_store::{ContentStore, ProtectedNames};
 use darner_mirror_upstream::{referrers_subject, serves_models};
 use darner_proto::digest::Digest;
@@ -15,6 +17,7 @@ use darner_proto::peer::ResolveTarget;
 
 use super::schedule::SeenName;
 use crate::ContentService;
+use crate::held_manifest::HeldManifest;
 
 /// Manifests that one round reads, besides those of the runtime's images.
 const MAX_READ: usize = 4 * MAX_RENEWED_NAMES;
@@ -70,16 +73,29 @@ impl ContentService {
 
     fn held_entries(&self, manifest: &Digest) -> HeldEntries {
         let store = &self.0.public.parts().store;
+        let is_held = |digest: &Digest| {
+            store
+                .size_of(digest)
+                .or_else(|| self.private_size_of(digest))
+                .is_some()
+        };
         let mut held = HeldEntries::default();
-        for (digest, link) in links(&store.peek(manifest, MAX_MANIFEST).unwrap_or_default()) {
-            match store
-                .size_of(&digest)
-                .or_else(|| self.private_size_of(&digest))
-            {
-                Some(_) if link.manifest => held.manifests.push(digest),
-                Some(_) => held.has_blob = true,
-                None => {}
+        match HeldManifest::read(
+            manifest,
+            &store.peek(manifest, MAX_MANIFEST).unwrap_or_default(),
+        ) {
+            HeldManifest::Index(entries) => held
+                .manifests
+                .extend(entries.iter().map(|(digest, _)| *digest).filter(is_held)),
+            HeldManifest::Image(image) => {
+                let config = image.blobs.iter().find(|blob| blob.config);
+                let last_layer = image.blobs.iter().rfind(|blob| !blob.config);
+                held.has_blob = config
+                    .into_iter()
+                    .chain(last_layer)
+                    .any(|blob| is_held(&blob.digest));
             }
+            HeldManifest::Other => {}
         }
         held
     }

@@ -203,7 +203,11 @@ impl ClientLogins {
     }
 
     /// The last header of the login that was sent content, unless the registry has refused the login since.
-    pub async fn last_reader(&self, repository: &Repository, login: &ClientLogin) -> Option<HeaderValue> {
+    pub async fn last_reader(
+        &self,
+        repository: &Repository,
+        login: &ClientLogin,
+    ) -> Option<HeaderValue> {
         let session = self.sessions.get(&login.key(repository)).await?;
         session.answered.lock().reader.clone()
     }

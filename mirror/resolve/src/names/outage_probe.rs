@@ -46,7 +46,7 @@ impl OtherNodes {
         }
     }
 
-    /// Whether this node or another has a record of `target` that a 404 would withdraw.
+    /// Whether this node or another may have a record of `target` that a 404 would withdraw.
     pub(super) async fn is_held(
         &self,
         repository: &Repository,
@@ -61,7 +61,9 @@ impl OtherNodes {
         {
             return false;
         }
-        let kept = self.records.held(repository, target, StalenessLimit::Removed);
+        let kept = self
+            .records
+            .held(repository, target, StalenessLimit::Removed);
         if self.records.keeps_removed(repository) && kept.await.is_some() {
             return false;
         }
@@ -74,7 +76,7 @@ impl OtherNodes {
                     self.find_holders(repository, target),
                 )
                 .await
-                .is_ok_and(|(holders, _)| !holders.is_empty())
+                .map_or(true, |(holders, _)| !holders.is_empty())
     }
 
     async fn refuses_all(

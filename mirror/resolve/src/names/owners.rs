@@ -112,7 +112,9 @@ mod tests {
         let me = host("me");
         let tried = holders(
             vec![host("a"), me.clone()],
-            ["b", "a", "c", "d", "e", "f", "g", "h", "i"].map(host).into(),
+            ["b", "a", "c", "d", "e", "f", "g", "h", "i"]
+                .map(host)
+                .into(),
             &me.id,
         );
         let names: Vec<_> = tried.iter().map(|host| host.id.as_str()).collect();
