@@ -18,6 +18,7 @@ use std::process::ExitCode;
 use clap::ValueEnum;
 use darner_api::pulls::views::count_text;
 use darner_mirror::frontends::diagnosis::HostSettings;
+use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::config::{self, ProcessCommand};
 use darner_service::kubernetes::NodeStatus;
@@ -42,6 +43,9 @@ use crate::run::{self, OutputFormat, RoleArgs};
 use crate::setup::test_pull::{self, MirrorProbeError};
 use crate::setup::{authorities, mirror_upstreams};
 use mirror::{FoundMirror, RegistryChecker};
+use upstreams::RegistryFindings;
+
+const NAME_AN_IMAGE: &str = "name an image that this host can get with --image";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -173,16 +177,17 @@ impl Doctor {
             findings.push(Finding::note("upstream", "", "not asked: --offline"));
             return findings;
         }
-        findings.extend(self.check_registries(given, found).await);
+        let registries = self.check_registries(given, found).await;
+        findings.extend(registries.findings);
         findings.extend(found.check_relay(given).await);
         findings.extend(upstreams::open_repositories(settings));
         if let Some(connection) = &found.connection {
-            findings.extend(self.round_trip(connection).await);
+            findings.extend(self.round_trip(connection, &registries.unreachable).await);
         }
         findings
     }
 
-    async fn check_registries(&self, given: &Settings, found: &FoundMirror) -> Vec<Finding> {
+    async fn check_registries(&self, given: &Settings, found: &FoundMirror) -> RegistryFindings {
         let checker = if let (Some(connection), Some(description)) =
             (&found.connection, &found.description)
         {
@@ -199,23 +204,36 @@ impl Doctor {
         };
         match checker {
             Ok(checker) => upstreams::run_checks(&checker, &self.image).await,
-            Err(error) => vec![
-                Finding::failure("upstream", "", with_causes(&error))
-                    .fix("correct the [[upstream]] of that name"),
-            ],
+            Err(error) => RegistryFindings {
+                findings: vec![
+                    Finding::failure("upstream", "", with_causes(&error))
+                        .fix("correct the [[upstream]] of that name"),
+                ],
+                ..RegistryFindings::default()
+            },
         }
     }
 
     /// Requests each image the way each kind of runtime does.
-    async fn round_trip(&self, mirror: &MirrorConnection) -> Vec<Finding> {
+    async fn round_trip(
+        &self,
+        mirror: &MirrorConnection,
+        unreachable: &[RegistryName],
+    ) -> Vec<Finding> {
         let mut images = self.image.clone();
         if images.is_empty() {
             images.extend(test_pull::image());
         }
         let mut findings = Vec::new();
         for image in &images {
-            let probed = test_pull::ask(mirror, image, &RuntimeFamily::ALL).await;
             let subject = image.to_string();
+            // The mirror would count the request as a failed pull, although no client may need that registry.
+            if self.image.is_empty() && unreachable.contains(&image.repository.registry) {
+                let found = "not tried, since its registry cannot be reached";
+                findings.push(Finding::warning("round-trip", subject, found).fix(NAME_AN_IMAGE));
+                continue;
+            }
+            let probed = test_pull::ask(mirror, image, &RuntimeFamily::ALL).await;
             findings.push(match probed {
                 Ok(_) => Finding::ok("round-trip", subject, "the mirror has it for every runtime"),
                 Err(_) if matches!(mirror.serves(&image.repository.registry).await, Ok(false)) => {
@@ -231,10 +249,9 @@ impl Doctor {
                 {
                     Finding::note("round-trip", subject, error.full_message())
                 }
-                // The upstream checks already report that Docker Hub is unreachable.
                 Err(error) if self.image.is_empty() => {
                     Finding::warning("round-trip", subject, error.to_string())
-                        .fix("name an image that this host can get with --image")
+                        .fix(NAME_AN_IMAGE)
                 }
                 Err(error) => Finding::failure("round-trip", subject, error.to_string()).fix(
                     "see the upstream check for its registry, and the mirror's log",

@@ -23,11 +23,17 @@ const FAILURE_SKEW: Duration = Duration::from_secs(300);
 /// With fewer requests left, a rollout may not get through.
 const LOW_RATE_LIMIT: u64 = 20;
 
+#[derive(Debug, Default)]
+pub(super) struct RegistryFindings {
+    pub(super) findings: Vec<Finding>,
+    pub(super) unreachable: Vec<RegistryName>,
+}
+
 /// Checks the given images, and whether each other registry responds at all. Built-in ones may be unreachable without harm.
 pub(super) async fn run_checks(
     checker: &RegistryChecker<'_>,
     images: &[ImageName],
-) -> Vec<Finding> {
+) -> RegistryFindings {
     let probes = probes(&checker.registries(), images);
     let checks = stream::iter(probes.iter().chain(images))
         .map(async |image| (image, checker.check(image).await));
@@ -64,7 +70,14 @@ pub(super) async fn run_checks(
         Some(seconds) => skewed(Duration::from_secs(seconds)),
         None => Finding::note("clock", "", "not compared: no registry sent a Date header"),
     });
-    findings
+    let unreachable = checks.iter().filter_map(|(image, check)| {
+        let fault = check.as_ref().ok()?.as_ref()?.fault.as_ref()?;
+        (fault.kind == CheckFaultKind::Unreachable).then(|| image.repository.registry.clone())
+    });
+    RegistryFindings {
+        findings,
+        unreachable: unreachable.collect(),
+    }
 }
 
 /// An image for each registry that has none in `images`. Docker Hub has it, and any other registry can answer 404.
@@ -342,7 +355,8 @@ mod tests {
         let settings = std::slice::from_ref(&given);
         let upstreams = Upstreams::new(settings, &MetricsRegistry::default(), &shutdown).unwrap();
         let images = ["r.example/a:v1", "other.example/a:v1"].map(|image| image.parse().unwrap());
-        run_checks(&RegistryChecker::Local(upstreams.into()), &images).await
+        let checker = RegistryChecker::Local(upstreams.into());
+        run_checks(&checker, &images).await.findings
     }
 
     #[tokio::test]
