@@ -108,6 +108,11 @@ impl Upstream {
                     .await
                 {
                     Ok(signed_in) => return Ok(signed_in),
+                    // The token service may stand behind the registry's gateway.
+                    Err(fault) if fault.is_missing() => match registry.check_route().await {
+                        Ok(()) => (fault, false),
+                        Err(unrouted) => (unrouted, true),
+                    },
                     Err(fault) => {
                         let is_of_registry = fault.unconnected() == Some(HostRole::Registry);
                         (fault, is_of_registry)

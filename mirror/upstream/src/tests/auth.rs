@@ -16,7 +16,7 @@ fn token_registry(token: &'static str) -> MockServer {
     })
 }
 
-fn challenge(realm: &str) -> MockResponse {
+pub(super) fn challenge(realm: &str) -> MockResponse {
     let text = format!(r#"Bearer realm="{realm}",service="reg",scope="repository:team/app:pull""#);
     answer(401, &[("www-authenticate", &text)], "{}")
 }

@@ -6,6 +6,7 @@ use darner_proto::peer::FailureCause;
 use darner_proto::timeouts::SLOW_REGISTRY;
 use tokio::time::{Instant, sleep};
 
+use super::auth::challenge;
 use super::*;
 
 fn budget() -> RequestBudget {
@@ -78,6 +79,31 @@ async fn a_404_is_an_outage_while_the_gateway_has_no_route_for_v2_either() {
         before + 1,
         "a missing tag costs one request again"
     );
+}
+
+#[tokio::test]
+async fn a_sign_in_that_meets_the_gateway_s_404_is_an_outage_of_the_registry() {
+    let has_route = Arc::new(AtomicBool::new(true));
+    let routes = has_route.clone();
+    let registry = MockServer::start(move |seen| match seen.path.as_str() {
+        _ if !routes.load(Ordering::SeqCst) => answer(404, &[], ""),
+        "/token" => answer(200, &[], r#"{"token":"anybodys"}"#),
+        _ if seen.header("authorization").is_empty() => {
+            challenge(&format!("http://{}/token", seen.header("host")))
+        }
+        _ => answer(200, &[], r#"{"mediaType":"a/b"}"#),
+    });
+    let upstream = plain(&registry);
+    head(&upstream).await.unwrap();
+    has_route.store(false, Ordering::SeqCst);
+    let account = RegistryAccount::new("me", "one").unwrap();
+    let signed_in = upstream.sign_in(Some(&repository()), Some(&account)).await;
+    assert!(matches!(
+        signed_in,
+        Err(LoginFailure::Registry(FailureCause::NO_ROUTE))
+    ));
+    let checked = upstream.check_token_service(&repository(), true).await;
+    assert_eq!(checked.unwrap_err().failure_cause(), FailureCause::NO_ROUTE);
 }
 
 #[tokio::test]
