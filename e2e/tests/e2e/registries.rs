@@ -3,6 +3,7 @@
 mod clouds;
 mod comparison;
 mod environments;
+mod explained_outages;
 mod networks;
 mod quirks;
 mod registry_decides;

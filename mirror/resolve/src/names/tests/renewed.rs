@@ -129,3 +129,47 @@ async fn a_holders_claim_does_not_outrank_a_seeds_own_record() {
     let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Renew(claim));
     assert_eq!(found(seed.resolver.answer(request).await).digest, pulled);
 }
+
+#[tokio::test]
+async fn an_image_from_before_the_install_costs_a_get_unless_a_public_registry_has_labelled_it() {
+    for (public_registry, is_from_repository, gets) in
+        [(true, true, 0), (true, false, 1), (false, true, 1)]
+    {
+        let fake = MockRegistry::start();
+        let digest = fake.image("a", 10).manifest;
+        let settings = settings::UpstreamSettings {
+            public_registry,
+            ..settings_for(&fake, Duration::ZERO)
+        };
+        let seed = ResolverTestNode::start_with(("seed", Role::Seed), settings.clone(), &[]).await;
+        let seeds = std::slice::from_ref(&seed.host);
+        let mirror = ResolverTestNode::start_with(("me", Role::Mirror), settings, seeds).await;
+        let manifest = RuntimeManifest {
+            digest,
+            bytes: fake.get("a", &digest).unwrap(),
+            pulled_ms: now_ms() - 30 * DAY_MS,
+            is_from_repository,
+        };
+        // The tag has moved since.
+        fake.tag(
+            "a",
+            "v1",
+            fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#),
+        );
+        let (resolver, repository, tag) = (
+            &mirror.resolver,
+            repository_named("a"),
+            "v1".parse().unwrap(),
+        );
+        assert_eq!(
+            resolver.learn_image(&repository, &manifest).await,
+            LearnImageOutcome::Public
+        );
+        assert_eq!(
+            resolver.learn_name(&repository, &tag, &manifest).await,
+            LearnImageOutcome::Public
+        );
+        assert_eq!(fake.asked("GET /v2/a/manifests/"), gets);
+        assert_eq!(held_digest(&mirror).await, Some(digest));
+    }
+}
