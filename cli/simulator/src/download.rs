@@ -229,6 +229,8 @@ impl World {
             DownloadAction::Probe { read, .. } => self.probe(host, content, read),
             // The model's clients all need the whole content, which parents then fetch anyway.
             DownloadAction::TellAwaited { .. } => {}
+            // Object storage gets no plain reads.
+            DownloadAction::SteerPlainRead(_) => {}
             // The model only counts doubts: a liar would not check its copy.
             DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
             DownloadAction::MarkUntrusted => self.counts.untrusted += 1,

@@ -145,6 +145,7 @@ impl World {
         exchange.got += u64::from(bytes);
         self.counts.bytes_arrived(exchange, u64::from(bytes));
         let (child, content, parent) = (exchange.child, exchange.content, exchange.parent);
+        let read = exchange.number;
         let geometry = self.contents[usize::from(content)].geometry;
         let mut whole = Vec::new();
         while exchange.piece < exchange.pieces.end {
@@ -168,7 +169,7 @@ impl World {
             let node = &mut self.nodes[child as usize].upstream;
             node.received(Duration::from_nanos(now), bytes);
             let width = node.width();
-            self.task_event(child, content, TaskEvent::ReadBytes { bytes, width });
+            self.task_event(child, content, TaskEvent::ReadBytes { read, bytes, width });
         }
         for (piece, length) in whole {
             self.process(id, child, piece, length);

@@ -1,9 +1,9 @@
-//! The registry of the model, and the ways to it.
+//! The registry of the model, which redirects to object storage, and the ways to it.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
+use darner_mirror_exchange::download::{BlobServer, DownloadEvent as TaskEvent};
 use darner_proto::id::Role;
 use darner_proto::scheduler::ReturnReason;
 
@@ -93,7 +93,16 @@ impl World {
         self.continue_read(id);
         self.counts.upstream_requests += 1;
         self.nodes[child as usize].upstream.answered();
-        self.task_event(child, content, TaskEvent::ReadAnswered { read, ranged });
+        let server = BlobServer::Storage;
+        self.task_event(
+            child,
+            content,
+            TaskEvent::ReadAnswered {
+                read,
+                ranged,
+                server,
+            },
+        );
     }
 
     /// Sends as much of a response as there is room for, once its earlier part has arrived.

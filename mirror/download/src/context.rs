@@ -98,13 +98,14 @@ impl DownloadContext {
     }
 
     /// Reports bytes received from upstream.
-    pub(crate) async fn received(&self, bytes: u64, width: ReadWidth) {
+    pub(crate) async fn received(&self, read: u64, bytes: u64, width: ReadWidth) {
         // Zero bytes must not count as progress.
         if bytes == 0 {
             return;
         }
         self.count_received(bytes);
-        self.send(DownloadEvent::ReadBytes { bytes, width }).await;
+        self.send(DownloadEvent::ReadBytes { read, bytes, width })
+            .await;
     }
 
     /// Reports bytes of an incomplete piece received from a parent.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use darner_mirror_exchange::download::{
     DownloadAction, DownloadActivity, DownloadEvent, DownloadState, LaterRequests, Leeway,
+    PlainReadOrders,
 };
 use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::StoreError;
@@ -20,7 +21,7 @@ use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 use darner_service::traces::{self, TraceParent, TraceSpan};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{DownloadContext, repositories};
@@ -81,6 +82,7 @@ struct DownloadDriver {
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
     reads: HashMap<u64, CancellationToken>,
+    plain_read: watch::Sender<Option<PlainReadOrders>>,
     /// One span for all transfers from a parent. Empty if traces are off.
     parent_spans: HashMap<HostId, TraceSpan>,
     /// The number of running downloads last reported to the download.
@@ -313,6 +315,7 @@ impl DownloadDriver {
             links: HashMap::new(),
             fetches: HashMap::new(),
             reads: HashMap::new(),
+            plain_read: watch::Sender::default(),
             parent_spans: HashMap::new(),
             running_downloads: 0,
         }
@@ -488,12 +491,21 @@ impl DownloadDriver {
                 origins,
                 is_additional,
                 is_parallel,
+                is_plain,
             } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
-                self.spawn(
-                    stop,
-                    read::read(context, read, pieces, origins, is_additional, is_parallel),
-                );
+                let request = read::ReadRequest {
+                    read,
+                    pieces,
+                    is_additional,
+                    is_parallel,
+                    is_plain,
+                    orders: self.plain_read.subscribe(),
+                };
+                self.spawn(stop, read::read(context, request, origins));
+            }
+            DownloadAction::SteerPlainRead(orders) => {
+                self.plain_read.send_replace(Some(orders));
             }
             DownloadAction::Probe { read, origins } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.reads, read);

@@ -24,11 +24,18 @@ struct HostIntake {
     parallelism: Mutex<ReadParallelism>,
 }
 
-/// Counts as a running read until it is dropped.
+/// Counts as a running read until it is paused or dropped.
 #[derive(Debug)]
 pub(crate) struct MeasuredRead {
     host: Arc<HostIntake>,
-    parallel: Option<TaskId>,
+    counted: Mutex<CountedAs>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CountedAs {
+    /// With its download, if that can use several connections.
+    Running(Option<TaskId>),
+    Paused,
 }
 
 impl UpstreamIntake {
@@ -50,10 +57,10 @@ impl UpstreamIntake {
         });
         hosts.truncate(MAX_HOSTS - 1);
         hosts.push_front(host.clone());
-        host.parallelism
-            .lock()
-            .began(host.epoch.elapsed(), parallel);
-        MeasuredRead { host, parallel }
+        let counted = Mutex::new(CountedAs::Paused);
+        let read = MeasuredRead { host, counted };
+        read.count_as(CountedAs::Running(parallel));
+        read
     }
 }
 
@@ -67,6 +74,21 @@ fn host_of(origin: &ContentOrigin) -> Option<String> {
 }
 
 impl MeasuredRead {
+    pub(crate) fn count_as(&self, new: CountedAs) {
+        let old = std::mem::replace(&mut *self.counted.lock(), new);
+        if old == new {
+            return;
+        }
+        let mut parallelism = self.host.parallelism.lock();
+        let now = self.host.epoch.elapsed();
+        if let CountedAs::Running(parallel) = old {
+            parallelism.ended(now, parallel);
+        }
+        if let CountedAs::Running(parallel) = new {
+            parallelism.began(now, parallel);
+        }
+    }
+
     pub(crate) fn answered(&self) {
         self.host.parallelism.lock().answered();
     }
@@ -85,9 +107,6 @@ impl MeasuredRead {
 
 impl Drop for MeasuredRead {
     fn drop(&mut self) {
-        self.host
-            .parallelism
-            .lock()
-            .ended(self.host.epoch.elapsed(), self.parallel);
+        self.count_as(CountedAs::Paused);
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_exchange::download::{BlobServer, DownloadEvent, PlainReadOrders};
 use darner_mirror_resolve::access::credentials::CredentialCache;
 use darner_mirror_store::Senders;
 use darner_mirror_upstream::{
@@ -30,10 +30,11 @@ use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
 use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
+use tokio::sync::watch;
 
 use crate::DownloadFailure;
 use crate::context::DownloadContext;
-use crate::intake::MeasuredRead;
+use crate::intake::{CountedAs, MeasuredRead};
 use crate::source::{ReadRoute, SourceOpening, SourceRead};
 use crate::waits::Bottleneck;
 use crate::write_queue::{PieceWriteError, PieceWriteQueue};
@@ -60,16 +61,27 @@ const YIELDS: u32 = 2;
 const MAX_EMPTY_RESUMES: u32 = 5;
 /// How often a read that has no response yet looks what it waits for.
 const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Proxies close a connection that takes no bytes for a minute. So a paused read takes one piece in this time.
+const PAUSED_PIECE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reads `pieces`, trying each origin in turn. The arguments are those of the download's action.
+/// The values of the download's action.
+pub(crate) struct ReadRequest {
+    pub(crate) read: u64,
+    pub(crate) pieces: Range<u32>,
+    pub(crate) is_additional: bool,
+    pub(crate) is_parallel: bool,
+    pub(crate) is_plain: bool,
+    /// The last orders for the download's plain read, which may be another one.
+    pub(crate) orders: watch::Receiver<Option<PlainReadOrders>>,
+}
+
+/// Reads the requested pieces, trying each origin in turn.
 pub(crate) async fn read(
     context: Arc<DownloadContext>,
-    read: u64,
-    pieces: Range<u32>,
+    request: ReadRequest,
     origins: Vec<ContentOrigin>,
-    is_additional: bool,
-    is_parallel: bool,
 ) {
+    let (read, is_additional) = (request.read, request.is_additional);
     let mut rooms = origins
         .iter()
         .map(|origin| context.upstreams.has_room(origin, SlotKind::FurtherRange));
@@ -80,8 +92,8 @@ pub(crate) async fn read(
     }
     let measured = context
         .intake
-        .begin(origins.first(), is_parallel.then_some(context.task));
-    let mut reader = UpstreamRangeReader::new(context, read, pieces, measured);
+        .begin(origins.first(), request.is_parallel.then_some(context.task));
+    let mut reader = UpstreamRangeReader::new(context, request, measured);
     let (mut result, mut may_be_outlasted) = (Err(ReturnReason::Unavailable), false);
     for origin in &origins {
         // Retry only the last source: the next one may answer at once.
@@ -90,6 +102,9 @@ pub(crate) async fn read(
         result = match reader.read_origin(origin, retry_outages).await {
             Ok(()) => Ok(()),
             Err(ReadError::Store) => return reader.context.stop(DownloadFailure::Store).await,
+            Err(ReadError::SlotWanted) => {
+                return reader.context.send(DownloadEvent::NoRoom { read }).await;
+            }
             Err(ReadError::Upstream(error)) => {
                 tracing::warn!(task = %reader.context.shared.digest, source = %origin, error = %with_causes(&error), "upstream cannot be read");
                 may_be_outlasted |=
@@ -115,7 +130,7 @@ pub(crate) async fn read(
     // This read has skipped the pieces that another transfer has written. If it ended before their arrival, it would count as failed.
     drop(context.unannounced_writes.write().await);
     context
-        .received(reader.unreported, reader.measured.width())
+        .received(read, reader.unreported, reader.measured.width())
         .await;
     if result == Err(ReturnReason::Unavailable) && !may_be_outlasted && !is_additional {
         context.shared.view().found_unavailable = true;
@@ -154,7 +169,7 @@ async fn sends_first_byte(
     origin: &ContentOrigin,
     (digest, size): (&Digest, u64),
 ) -> bool {
-    match open_origin(upstreams, credentials, origin, digest, (0..1, size)).await {
+    match open_origin(upstreams, credentials, origin, digest, (0..1, size), false).await {
         Ok(mut body) => matches!(body.stream.next().await, Some(Ok(_))),
         Err(_) => false,
     }
@@ -182,6 +197,8 @@ pub enum ReadError {
     NoProgress,
     #[error("upstream ignores ranges")]
     NoRanges,
+    #[error("a paused read has left its connection slot to other downloads")]
+    SlotWanted,
     #[error("the store cannot write the content")]
     Store,
 }
@@ -222,6 +239,8 @@ impl Default for ReadOutage {
 struct UpstreamRangeReader {
     context: Arc<DownloadContext>,
     read: u64,
+    is_plain: bool,
+    orders: watch::Receiver<Option<PlainReadOrders>>,
     /// The next byte needed.
     offset: u64,
     end: u64,
@@ -239,12 +258,8 @@ struct UpstreamRangeReader {
 }
 
 impl UpstreamRangeReader {
-    fn new(
-        context: Arc<DownloadContext>,
-        read: u64,
-        pieces: Range<u32>,
-        measured: MeasuredRead,
-    ) -> Self {
+    fn new(context: Arc<DownloadContext>, request: ReadRequest, measured: MeasuredRead) -> Self {
+        let pieces = request.pieces;
         let bytes = context
             .shared
             .geometry
@@ -253,8 +268,10 @@ impl UpstreamRangeReader {
         let write_queue = PieceWriteQueue::begin(&context, ByteSource::Registry, sign(&context));
         Self {
             write_queue,
+            is_plain: request.is_plain && !context.place.needs_ranges(),
             context,
-            read,
+            read: request.read,
+            orders: request.orders,
             offset: bytes.start,
             end: bytes.end,
             piece: None,
@@ -298,10 +315,12 @@ impl UpstreamRangeReader {
                 }
                 Err(error) => return Err(error),
             };
+            let has_progressed = self.offset > before;
+            self.skip_held_pieces();
             if self.offset >= self.end {
                 break;
             }
-            if self.offset > before {
+            if has_progressed {
                 (outage, empty_resumes) = (ReadOutage::default(), 0);
             } else if !broke
                 .as_ref()
@@ -398,12 +417,12 @@ impl UpstreamRangeReader {
         // Support for ranges would let a trial take pieces from the lease, when most of a patch is on its way already.
         if !is_patch && (!self.start_reported || !body.ranged) {
             self.start_reported = true;
-            self.context
-                .send(DownloadEvent::ReadAnswered {
-                    read: self.read,
-                    ranged: body.ranged,
-                })
-                .await;
+            let answered = DownloadEvent::ReadAnswered {
+                read: self.read,
+                ranged: body.ranged,
+                server: server_of(&body),
+            };
+            self.context.send(answered).await;
         }
         if !body.ranged {
             self.widen_to_all_missing();
@@ -436,11 +455,58 @@ impl UpstreamRangeReader {
                 }
                 let skipped = skip.min(length);
                 skip -= skipped;
-                self.take(chunk.split_to(length as usize).split_off(skipped as usize))
-                    .await?;
+                self.take(
+                    origin,
+                    chunk.split_to(length as usize).split_off(skipped as usize),
+                )
+                .await?;
             }
         }
         Ok(None)
+    }
+
+    /// Ranges may have overtaken a plain read whose connection has broken.
+    fn skip_held_pieces(&mut self) {
+        let DownloadContext { shared, place, .. } = &*self.context;
+        while self.offset < self.end && !place.lacks(shared.geometry.piece_at(self.offset)) {
+            self.offset = shared
+                .geometry
+                .bytes_of(shared.geometry.piece_at(self.offset))
+                .end;
+            self.piece = None;
+        }
+    }
+
+    /// Whether this read is to pause before the piece. Tells the measurement how it counts.
+    fn follow_orders(&mut self, index: u32) -> bool {
+        let orders = *self.orders.borrow_and_update();
+        let Some(orders) = orders.filter(|it| it.read == self.read) else {
+            return false;
+        };
+        let pauses = index >= orders.pause_at;
+        self.measured.count_as(if pauses {
+            CountedAs::Paused
+        } else {
+            CountedAs::Running(orders.is_parallel.then_some(self.context.task))
+        });
+        pauses
+    }
+
+    /// Waits while this read is paused before the piece. In the background it holds no slot that a client's download may need.
+    async fn pause_before(&mut self, origin: &ContentOrigin, index: u32) -> Result<(), ReadError> {
+        let since = Instant::now();
+        while self.follow_orders(index) && since.elapsed() < PAUSED_PIECE_INTERVAL {
+            if !self.context.priority.is_awaited()
+                && !self.context.upstreams.has_room(origin, SlotKind::Large)
+            {
+                return Err(ReadError::SlotWanted);
+            }
+            let changed = tokio::time::timeout(LIMIT_CHECK_INTERVAL, self.orders.changed());
+            if let Ok(Err(_download_ended)) = changed.await {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Upstream sends the whole content. This read then replaces all others, also those of earlier pieces.
@@ -463,6 +529,7 @@ impl UpstreamRangeReader {
         let read = SourceRead {
             context: self.context.clone(),
             repository: repository.clone(),
+            read: self.read,
             measured: self.measured.clone(),
         };
         match download.clone().open(read, self.offset..self.end).await? {
@@ -522,6 +589,7 @@ impl UpstreamRangeReader {
             origin,
             &shared.digest,
             part,
+            self.is_plain && self.offset == 0,
         )
         .await
     }
@@ -538,18 +606,22 @@ impl UpstreamRangeReader {
             self.reported_at = Some(Instant::now());
             let unreported = std::mem::take(&mut self.unreported);
             self.context
-                .received(unreported, self.measured.width())
+                .received(self.read, unreported, self.measured.width())
                 .await;
         }
     }
 
-    async fn take(&mut self, mut bytes: Bytes) -> Result<(), ReadError> {
+    async fn take(&mut self, origin: &ContentOrigin, mut bytes: Bytes) -> Result<(), ReadError> {
         let geometry = self.context.shared.geometry;
         while !bytes.is_empty() && self.offset < self.end {
             let index = geometry.piece_at(self.offset);
             let mut piece = match self.piece.take() {
-                Some(piece) => piece,
+                Some(piece) => {
+                    self.follow_orders(index);
+                    piece
+                }
                 None => {
+                    self.pause_before(origin, index).await?;
                     let length = geometry.bytes_of(index).end.min(self.end) - self.offset;
                     let reads = self.measured.width().of_node;
                     ArrivingPiece::begin(&self.context, index, length as usize, reads).await
@@ -566,6 +638,14 @@ impl UpstreamRangeReader {
             }
         }
         Ok(())
+    }
+}
+
+fn server_of(body: &BlobBody) -> BlobServer {
+    match (body.is_direct, body.is_cache_miss) {
+        (false, _) => BlobServer::Storage,
+        (true, false) => BlobServer::Registry,
+        (true, true) => BlobServer::FillingCache,
     }
 }
 

@@ -66,6 +66,7 @@ pub enum SourceOpening {
 pub struct SourceRead {
     pub repository: Repository,
     pub(crate) context: Arc<DownloadContext>,
+    pub(crate) read: u64,
     pub(crate) measured: Arc<MeasuredRead>,
 }
 
@@ -95,7 +96,9 @@ impl SourceRead {
     /// Reports bytes that have crossed the link, and waits for the bandwidth limits.
     pub async fn received(&self, bytes: u64) {
         self.measured.received(bytes);
-        self.context.received(bytes, self.measured.width()).await;
+        self.context
+            .received(self.read, bytes, self.measured.width())
+            .await;
         self.context.upstream_limits(bytes).await;
     }
 

@@ -12,7 +12,7 @@
 //! Each part owns its state and does not know the others; this file passes events between them.
 //!
 //! - [`exchange`]: parents, and which pieces are requested from which.
-//! - [`upstream`]: the lease, and the range requests that it is cut into.
+//! - [`upstream`]: the lease, and the requests that read it.
 //! - [`ClusterWait`]: when to complain, to fall back, and to give up.
 //! - [`no_scheduler`]: which nodes to ask while there is no scheduler.
 //! - [`report`]: progress for the scheduler.
@@ -43,7 +43,8 @@ use darner_proto::timeouts;
 use crate::SMALL_CONTENT;
 use demand::DownloadDemand;
 pub use events::{
-    DownloadAction, DownloadActivity, DownloadEvent, Leeway, RequestEnd, SourceFailure,
+    BlobServer, DownloadAction, DownloadActivity, DownloadEvent, Leeway, PlainReadOrders,
+    RequestEnd, SourceFailure,
 };
 use exchange::PeerExchange;
 pub use exchange::crosses_zones;
@@ -399,14 +400,18 @@ impl DownloadState {
                     self.wait.parent_is_busy(now);
                 }
             }
-            DownloadEvent::ReadAnswered { read, ranged } => {
-                self.upstream.read_answered(core, read, ranged);
+            DownloadEvent::ReadAnswered {
+                read,
+                ranged,
+                server,
+            } => {
+                self.upstream.read_answered(core, read, ranged, server);
             }
-            DownloadEvent::NoRoom { read } => self.upstream.no_slot(now, read),
-            DownloadEvent::ReadBytes { bytes, width } => {
+            DownloadEvent::NoRoom { read } => self.upstream.no_slot(core, read),
+            DownloadEvent::ReadBytes { read, bytes, width } => {
                 self.reporter.read(bytes);
                 self.wait.received(now);
-                if self.upstream.bytes_read(core, bytes, width) {
+                if self.upstream.bytes_read(core, read, bytes, width) {
                     self.reporter.finished_trial();
                 }
             }
@@ -636,7 +641,9 @@ impl DownloadState {
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
         self.exchange.watch_zone(&self.core);
+        self.upstream.is_held_up = is_held_up;
         if !is_held_up {
+            self.upstream.give_up_late_ranges(&mut self.core);
             self.upstream.cancel_lagging_reads(&mut self.core);
         }
         self.upstream.return_lease_without_source(&mut self.core);
@@ -729,7 +736,7 @@ impl DownloadState {
             self.find_source_for_guest();
             self.move_window();
             let core = &mut self.core;
-            self.upstream.start_reads(core);
+            self.upstream.update_reads(core);
             if !core.demand.urgent().is_empty() {
                 self.exchange
                     .request_urgent(core, &self.upstream.reserved(core));

@@ -6,7 +6,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RepositoryName};
-use http::{HeaderValue, StatusCode};
+use http::header::{AGE, CACHE_CONTROL};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 
 use crate::body::ByteStream;
@@ -48,6 +49,10 @@ pub struct BlobBody {
     pub ranged: bool,
     /// The bytes that come: the range asked for, or all.
     pub range: Range<u64>,
+    /// The registry's own host sends it, and not its storage.
+    pub is_direct: bool,
+    /// The headers say that a cache on the way lacked the blob.
+    pub is_cache_miss: bool,
     /// Ends well only after all of `range`. Not verified against the digest.
     pub stream: ByteStream,
 }
@@ -197,11 +202,7 @@ impl Upstream {
         range: Range<u64>,
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
-        let request = of_node(
-            repository,
-            RequestedObject::Blob(*digest),
-            Access::Anonymous,
-        );
+        let request = RegistryRequest::public_blob(repository, digest);
         self.download(request, range, size).await
     }
 
@@ -220,8 +221,10 @@ impl Upstream {
         });
         let UpstreamResponse {
             status,
+            headers,
             body,
             endpoint,
+            storage,
             ..
         } = self.successful(request).await?;
         let ranged = status == StatusCode::PARTIAL_CONTENT;
@@ -239,6 +242,8 @@ impl Upstream {
         Ok(BlobBody {
             ranged,
             range,
+            is_direct: storage.is_none() && !self.always_redirects(),
+            is_cache_miss: is_cache_miss(&headers),
             stream,
         })
     }
@@ -269,6 +274,37 @@ impl Upstream {
         )
         .await
     }
+}
+
+impl RegistryRequest {
+    /// This node's request for a public blob.
+    pub fn public_blob(repository: &RepositoryName, digest: &Digest) -> Self {
+        of_node(
+            repository,
+            RequestedObject::Blob(*digest),
+            Access::Anonymous,
+        )
+    }
+
+    /// With `is_plain`, a download asks the registry's own host for the whole blob, and only its storage for the range.
+    pub fn plain(self, is_plain: bool) -> Self {
+        Self {
+            is_range_for_storage: is_plain,
+            ..self
+        }
+    }
+}
+
+/// Caches name a miss in `Cache-Status` (RFC 9211), in `X-Cache` and its many variants, or by an `Age` of zero.
+fn is_cache_miss(headers: &HeaderMap) -> bool {
+    headers.iter().any(|(name, value)| {
+        let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
+        let is_status = name.as_str().contains("cache") && name != CACHE_CONTROL;
+        let is_miss = ["miss", "fwd=", "expired"]
+            .iter()
+            .any(|it| value.contains(it));
+        (is_status && is_miss) || (name == AGE && value == "0")
+    })
 }
 
 fn of_node(

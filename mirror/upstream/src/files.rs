@@ -230,6 +230,8 @@ impl Files {
         Ok(BlobBody {
             ranged,
             range,
+            is_direct: false,
+            is_cache_miss: false,
             stream: self.stream(&url, body),
         })
     }

@@ -67,9 +67,9 @@ fn continued(
         }
     });
     BlobBody {
-        ranged: true,
         range,
         stream: first.stream.chain(later.try_flatten()).boxed(),
+        ..first
     }
 }
 
@@ -108,6 +108,8 @@ mod tests {
             ready(Ok(BlobBody {
                 ranged,
                 range,
+                is_direct: false,
+                is_cache_miss: false,
                 stream,
             }))
             .boxed()

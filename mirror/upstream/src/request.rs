@@ -51,6 +51,8 @@ pub struct RegistryRequest {
     pub(crate) is_verbatim: bool,
     /// Whether a failure would be answered with held content. Then even a host that has never answered is tried again.
     pub(crate) has_substitute: bool,
+    /// Whether `Range` is sent only after a redirect to another host.
+    pub(crate) is_range_for_storage: bool,
     /// Set by the layer for authentication.
     pub(crate) authorization: HostAuthHeaders,
 }
@@ -146,6 +148,7 @@ impl RegistryRequest {
             download: None,
             is_verbatim: false,
             has_substitute: false,
+            is_range_for_storage: false,
             authorization: HostAuthHeaders::default(),
         }
     }

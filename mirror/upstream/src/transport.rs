@@ -4,7 +4,7 @@ use darner_mirror_limits::upstream::MAX_REDIRECTS;
 use darner_proto::pattern::RegistryPattern;
 use darner_service::secret::Secret;
 use darner_service::settings;
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, LOCATION};
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode};
 use reqwest::{Request, Response};
 use tokio::time::Instant;
@@ -176,6 +176,11 @@ impl RegistryTransport {
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
+        // The hub's clients send ranges too, and it refuses the largest files without one.
+        let is_direct = home && self.hub.is_none();
+        if is_direct && outgoing.is_some_and(|it| it.is_range_for_storage) {
+            request.headers_mut().remove(RANGE);
+        }
         let is_large = outgoing.is_some_and(RegistryRequest::is_large_download);
         let versions = HttpVersions::for_request(request.url(), is_large);
         let client = &versions.client(|versions| Ok(self.pool.clients_with(versions)?.at(home)))?;
@@ -212,10 +217,10 @@ impl RegistryTransport {
             let error = UpstreamFault::Status(response.status());
             tracing::warn!(registry = %self.registry(), %error, "upstream rejects a request of this node; check its url and client_cert_file");
         }
+        let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
         if response.status() == StatusCode::TOO_MANY_REQUESTS && !is_verbatim {
             self.counts.rate_limited();
             let wait = self.failures.named_wait(response.headers());
-            let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
             let is_one_too_many = is_download && self.slots.refused(account, wait);
             if let Some(class) = class.filter(|_| !is_one_too_many && !wait.is_zero()) {
                 self.failures.record_limit(repository, class, wait);

@@ -53,18 +53,24 @@ pub(crate) async fn later_requests(
     }
 }
 
-/// Like [`open_blob`], for a blob or a file.
+/// Like [`open_blob`], for a blob or a file. With `is_plain`, a registry that sends the blob itself is asked for all of it.
 pub(super) async fn open_origin(
     upstreams: &Upstreams,
     credentials: Option<&CredentialCache>,
     origin: &ContentOrigin,
     digest: &Digest,
     (range, size): (Range<u64>, u64),
+    is_plain: bool,
 ) -> Result<BlobBody, ReadError> {
     let located = match origin {
         ContentOrigin::File(located) => located.clone(),
         ContentOrigin::Repository(repository) => {
-            return open_blob(upstreams, credentials, repository, digest, (range, size)).await;
+            let request = BlobRangeRequest::new(upstreams, repository, digest, (range, size))?;
+            let request = BlobRangeRequest {
+                is_plain,
+                ..request
+            };
+            return request.open(upstreams, credentials).await;
         }
     };
     let credential = credentials.map(|all| all.file(digest).ok_or(ReadError::NoCredential));
@@ -91,30 +97,8 @@ pub async fn open_blob(
     digest: &Digest,
     (range, size): (Range<u64>, u64),
 ) -> Result<BlobBody, ReadError> {
-    let upstream = upstreams.get(&repository.registry);
-    let upstream = upstream
-        .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&repository.registry)))?;
-    let request = BlobRangeRequest {
-        upstream,
-        repository: repository.clone(),
-        digest: *digest,
-        range: range.clone(),
-        size,
-    };
-    let Some(credentials) = credentials else {
-        return request.as_node().await.map_err(ReadError::Upstream);
-    };
-    if let Some(checked) = credentials.checked(repository, digest).await
-        && checked.range() == range
-    {
-        let stream = futures_util::stream::iter([Ok(checked.bytes)]).boxed();
-        return Ok(BlobBody {
-            ranged: range != (0..size),
-            range,
-            stream,
-        });
-    }
-    Box::pin(request.as_any_client(credentials, upstreams.knows_storage())).await
+    let request = BlobRangeRequest::new(upstreams, repository, digest, (range, size))?;
+    request.open(upstreams, credentials).await
 }
 
 #[derive(Clone)]
@@ -124,16 +108,59 @@ struct BlobRangeRequest {
     digest: Digest,
     range: Range<u64>,
     size: u64,
+    is_plain: bool,
 }
 
 impl BlobRangeRequest {
+    fn new(
+        upstreams: &Upstreams,
+        repository: &Repository,
+        digest: &Digest,
+        (range, size): (Range<u64>, u64),
+    ) -> Result<Self, ReadError> {
+        let upstream = upstreams.get(&repository.registry);
+        let upstream = upstream
+            .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&repository.registry)))?;
+        Ok(Self {
+            upstream,
+            repository: repository.clone(),
+            digest: *digest,
+            range,
+            size,
+            is_plain: false,
+        })
+    }
+
+    async fn open(
+        &self,
+        upstreams: &Upstreams,
+        credentials: Option<&CredentialCache>,
+    ) -> Result<BlobBody, ReadError> {
+        let Some(credentials) = credentials else {
+            return self.as_node().await.map_err(ReadError::Upstream);
+        };
+        if let Some(checked) = credentials.checked(&self.repository, &self.digest).await
+            && checked.range() == self.range
+        {
+            return Ok(BlobBody {
+                ranged: self.range != (0..self.size),
+                range: self.range.clone(),
+                is_direct: false,
+                is_cache_miss: false,
+                stream: futures_util::stream::iter([Ok(checked.bytes)]).boxed(),
+            });
+        }
+        Box::pin(self.as_any_client(credentials, upstreams.knows_storage())).await
+    }
+
     async fn as_node(&self) -> Result<BlobBody, UpstreamError> {
         let request = self.clone();
         parts::open(self.range.clone(), self.size, move |part| {
             let it = request.clone();
             async move {
+                let blob = RegistryRequest::public_blob(&it.repository.name, &it.digest);
                 it.upstream
-                    .blob(&it.repository.name, &it.digest, part, it.size)
+                    .download(blob.plain(it.is_plain), part, it.size)
                     .await
             }
             .boxed()
@@ -148,7 +175,8 @@ impl BlobRangeRequest {
                 &request.repository.name,
                 RequestedObject::Blob(request.digest),
             )
-            .authorized(credential.clone(), None);
+            .authorized(credential.clone(), None)
+            .plain(request.is_plain);
             let it = request.clone();
             async move { it.upstream.download(blob, part, it.size).await }.boxed()
         })

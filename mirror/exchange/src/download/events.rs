@@ -22,6 +22,27 @@ pub enum Leeway {
     Paused,
 }
 
+/// What has sent a response with a blob's bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlobServer {
+    /// Object storage, a file's server or a relay. They are made for ranges.
+    Storage,
+    /// The registry's own host.
+    Registry,
+    /// The registry's own host, which is a cache that lacks the blob.
+    FillingCache,
+}
+
+/// How the one long request to a registry's own host goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PlainReadOrders {
+    pub read: u64,
+    /// From this piece on it reads only enough to keep its connection open.
+    pub pause_at: u32,
+    /// Replaces the value in [`DownloadAction::Read`].
+    pub is_parallel: bool,
+}
+
 /// An input to the state machine.
 #[derive(Debug)]
 pub enum DownloadEvent {
@@ -85,12 +106,14 @@ pub enum DownloadEvent {
         read: u64,
         /// Whether the range was honoured.
         ranged: bool,
+        server: BlobServer,
     },
-    /// An additional read did not start, because the registry has no free connection slot.
+    /// The registry has no free connection slot. An additional read did not start, or a paused one has given up its slot.
     NoRoom {
         read: u64,
     },
     ReadBytes {
+        read: u64,
         bytes: u64,
         width: ReadWidth,
     },
@@ -177,7 +200,10 @@ pub enum DownloadAction {
         is_additional: bool,
         /// Whether the download can use several connections.
         is_parallel: bool,
+        /// The range is only for object storage. The registry's own host is asked for the whole blob.
+        is_plain: bool,
     },
+    SteerPlainRead(PlainReadOrders),
     /// Request one byte from upstream, to find out whether it answers this node. It is cancelled like a read.
     Probe {
         read: u64,

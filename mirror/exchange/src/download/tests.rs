@@ -3,11 +3,13 @@ mod files;
 mod giving_way;
 mod no_scheduler;
 mod parallel;
+mod plain;
 mod reading;
 mod restoring;
 mod seeds;
 mod stuck;
 mod trust;
+mod upstream_model;
 mod window;
 mod zones;
 
@@ -123,6 +125,16 @@ fn lease(number: u64, ranges: Vec<Range<u32>>) -> DownloadEvent {
         trial_bytes: None,
         repositories: vec![repository_named("b")],
     }))
+}
+
+/// Object storage has sent the headers of a response.
+fn answered(read: u64, ranged: bool) -> DownloadEvent {
+    let server = BlobServer::Storage;
+    DownloadEvent::ReadAnswered {
+        read,
+        ranged,
+        server,
+    }
 }
 
 /// What each parent was asked for.

@@ -1,10 +1,12 @@
-//! The right to read upstream, and the requests for the leased pieces. [`ranges`] decides their number and length.
+//! The right to read upstream, and the requests for the leased pieces. [`ranges`] decides their number and length,
+//! and [`plain`] whether a registry that sends its blobs itself gets ranges at all.
 //!
 //! The positions of clients are read first, and then the rest in order. A node with a lease for all its missing pieces
 //! opens no availability stream, which would only announce its own pieces back.
 
 mod ceiling;
 mod giving_way;
+mod plain;
 mod ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +18,10 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Lease, LeaseClaim, MAX_SOURCES, ReturnReason};
 use darner_proto::timeouts;
 
-use super::{DownloadAction, DownloadCore, SessionInput};
+use super::{BlobServer, DownloadAction, DownloadCore, SessionInput};
 use crate::parallelism::ReadWidth;
 use ceiling::ReadCeiling;
+use plain::DirectRegistry;
 pub use ranges::LaterRequests;
 use ranges::ReadPace;
 
@@ -95,6 +98,8 @@ pub(super) struct UpstreamReader {
     ranged: Option<bool>,
     /// Ranges that upstream has ignored since it last honoured one.
     ignored_ranges: u32,
+    /// `None` until the registry's own host has sent bytes of the blob.
+    direct: Option<DirectRegistry>,
     width: ReadWidth,
     ceiling: ReadCeiling,
     /// The bytes that one connection would have read so far.
@@ -103,6 +108,8 @@ pub(super) struct UpstreamReader {
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     bandwidth_delay_bytes: u64,
     pub(super) later_requests: LaterRequests,
+    /// Whether the node's own disk or bandwidth limit sets the pace.
+    pub(super) is_held_up: bool,
     pub(super) lead: UnreplicatedPieces,
 }
 
@@ -133,9 +140,12 @@ struct RunningRangeRead {
     pieces: Range<u32>,
     /// The piece after the last one that it has delivered. It does not report those that the node holds already.
     position: u32,
+    /// The bytes of its body so far.
+    received: u64,
     stage: RangeReadStage,
     /// See [`DownloadAction::Read`].
     is_additional: bool,
+    is_plain: bool,
     /// Since when it delays a client.
     in_the_way_since: Option<Duration>,
 }
@@ -167,12 +177,14 @@ impl UpstreamReader {
             reads: BTreeMap::new(),
             ranged: None,
             ignored_ranges: 0,
+            direct: None,
             width: ReadWidth::FIRST,
             ceiling: ReadCeiling::default(),
             read_per_connection: 0,
             pace: None,
             bandwidth_delay_bytes: 0,
             later_requests: LaterRequests::Accepted,
+            is_held_up: false,
             lead: UnreplicatedPieces::new(core.geometry.pieces()),
         }
     }
@@ -362,6 +374,8 @@ impl UpstreamReader {
     }
 
     fn cancel_reads(&mut self, core: &mut DownloadCore, select: impl Fn(u64, &Range<u32>) -> bool) {
+        let paused = self.forget_plain_read(&select);
+        core.out.extend(paused.map(DownloadAction::CancelRead));
         let cancelled = self
             .reads
             .extract_if(.., |number, read| select(*number, &read.pieces));
@@ -383,13 +397,20 @@ fn missing_in(core: &DownloadCore, pieces: Range<u32>) -> u32 {
 
 // Range requests.
 impl UpstreamReader {
-    /// Starts as many reads as the lease and the connection limit allow.
-    pub(super) fn start_reads(&mut self, core: &mut DownloadCore) {
+    /// Ends the reads that are no longer wanted, and starts new ones.
+    pub(super) fn update_reads(&mut self, core: &mut DownloadCore) {
         self.cancel_reads_in_the_way(core);
         self.lease
             .take_if(|lease| lease.ranges.iter().all(|range| is_held(core, range)));
         let assigned = self.assigned(core);
+        self.steer_plain_read(core, &assigned);
         self.cancel_reads_beyond(core, &assigned);
+        self.start_reads(core, assigned);
+        self.send_plain_read_orders(core);
+    }
+
+    /// Starts as many reads as the lease and the connection limit allow.
+    fn start_reads(&mut self, core: &mut DownloadCore, assigned: Vec<Range<u32>>) {
         let is_ahead = self.waits_for_children(core);
         if assigned.is_empty()
             || (is_ahead && core.demand.urgent().is_empty())
@@ -403,6 +424,9 @@ impl UpstreamReader {
         }
         open.subtract(&core.held);
         open.subtract(&core.restoring);
+        if !is_ahead && core.demand.urgent().is_empty() {
+            self.start_probe(core, &open);
+        }
         let mut being_read = PieceSet::empty(open.pieces());
         for read in self.reads.values() {
             being_read.insert_range(read.pieces.clone());
@@ -423,7 +447,8 @@ impl UpstreamReader {
                 && self.may_read(core, start, length, awaited && start == run.start)
             {
                 let end = run.end.min(start.saturating_add(length));
-                self.start_read(core, start..end);
+                let is_plain = start == 0 && self.reads.is_empty() && open.is_full();
+                self.start_read(core, start..end, is_plain);
                 start = end;
             }
         }
@@ -469,24 +494,28 @@ impl UpstreamReader {
         self.cancel_reads(core, |number, _| beyond.contains(&number));
     }
 
-    fn start_read(&mut self, core: &mut DownloadCore, pieces: Range<u32>) {
+    fn start_read(&mut self, core: &mut DownloadCore, pieces: Range<u32>, is_plain: bool) {
         let read = core.number();
-        let is_additional = !self.reads.is_empty();
+        let is_additional = !self.reads.is_empty() || self.has_plain_read();
         let is_parallel = self.is_parallel(core);
         let running = RunningRangeRead {
             pieces: pieces.clone(),
             position: pieces.start,
+            received: 0,
             stage: RangeReadStage::Requested { at: core.now },
             is_additional,
+            is_plain,
             in_the_way_since: None,
         };
         self.reads.insert(read, running);
+        self.range_requested(read);
         core.out.push(DownloadAction::Read {
             read,
             pieces,
             origins: self.origins.clone(),
             is_additional,
             is_parallel,
+            is_plain,
         });
     }
 
@@ -532,19 +561,25 @@ impl UpstreamReader {
     }
 
     /// The registry's connection limit is reached.
-    pub(super) fn no_slot(&mut self, now: Duration, read: u64) {
-        self.reads.remove(&read);
-        self.ceiling.found_no_slot(now, self.reads.len());
+    pub(super) fn no_slot(&mut self, core: &mut DownloadCore, read: u64) {
+        self.forget_plain_read(|number, _| number == read);
+        let was_running = self.reads.remove(&read).is_some();
+        self.ceiling.found_no_slot(core.now, self.reads.len());
+        if was_running && self.reads.is_empty() {
+            self.read_on_alone(core);
+        }
     }
 
     /// Returns whether these bytes have finished a trial.
     pub(super) fn bytes_read(
         &mut self,
         core: &mut DownloadCore,
+        number: u64,
         bytes: u64,
         width: ReadWidth,
     ) -> bool {
         self.width = width;
+        self.count_bytes(core, number, bytes);
         let Some(left) = self
             .lease
             .as_mut()
@@ -563,10 +598,26 @@ impl UpstreamReader {
     }
 
     /// Upstream has sent headers. That is not progress: the body may never come.
-    pub(super) fn read_answered(&mut self, core: &mut DownloadCore, number: u64, ranged: bool) {
+    pub(super) fn read_answered(
+        &mut self,
+        core: &mut DownloadCore,
+        number: u64,
+        ranged: bool,
+        server: BlobServer,
+    ) {
+        if self.is_plain(number) {
+            // It has reconnected, and gets the whole blob again. That is of no use while other ranges are honoured.
+            if !ranged && !self.avoids_ranges() {
+                self.cancel_reads(core, |other, _| other == number);
+            } else if !ranged && self.falls_back_to_plain_read(core, number) {
+                self.ranged = Some(false);
+            }
+            return;
+        }
         let Some(read) = self.reads.get_mut(&number) else {
             return;
         };
+        let is_first_response = matches!(read.stage, RangeReadStage::Requested { .. });
         if let RangeReadStage::Requested { at } = read.stage {
             let latency = core.now.saturating_sub(at);
             read.stage = RangeReadStage::Answered {
@@ -579,14 +630,22 @@ impl UpstreamReader {
             (self.ranged, self.ignored_ranges) = (Some(true), 0);
         } else if read.pieces == all {
             // The request had no range, or the read already replaces all others.
+        } else if read.is_plain && is_first_response && server != BlobServer::Storage {
+            read.pieces = all;
+            self.cancel_reads(core, |other, _| other != number);
         } else if self.ranged == Some(true) && self.ignored_ranges < MAX_IGNORED_RANGES {
             self.ignored_ranges += 1;
             self.cancel_reads(core, |other, _| other == number);
         } else {
-            // Upstream ignores the range and sends everything, so this read replaces all others.
+            // Upstream ignores the range and sends everything, so one read replaces all others.
             read.pieces = all;
             self.ranged = Some(false);
-            self.cancel_reads(core, |other, _| other != number);
+            if !self.falls_back_to_plain_read(core, number) {
+                self.cancel_reads(core, |other, _| other != number);
+            }
+        }
+        if server != BlobServer::Storage {
+            self.registry_answered(core, number, server);
         }
     }
 
@@ -597,11 +656,13 @@ impl UpstreamReader {
         number: u64,
         result: Result<(), ReturnReason>,
     ) -> Result<(), ReturnReason> {
+        self.forget_plain_read(|plain, _| plain == number);
         let Some(read) = self.reads.remove(&number).filter(|_| self.has_duty()) else {
             return Ok(());
         };
         let is_only_source = matches!(self.own_read, Some(OwnRead::Clean | OwnRead::Unscheduled));
         match result {
+            Err(_) if self.has_plain_read() => self.halve_connections(core),
             // The other reads continue and pick up this one's remaining pieces. If there are none, the next one waits out an outage.
             Err(_) if self.is_reading() || read.is_additional => {
                 self.ceiling.failed(core.now, self.reads.len())

@@ -202,6 +202,8 @@ impl RelayedRead {
         Ok(Some(BlobBody {
             ranged: true,
             range,
+            is_direct: false,
+            is_cache_miss: false,
             stream,
         }))
     }

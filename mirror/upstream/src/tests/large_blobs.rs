@@ -117,3 +117,38 @@ async fn a_storage_url_is_used_as_long_as_it_works() {
         assert!(!format!("{download:?}").contains(CANARY));
     }
 }
+
+async fn plain_start(registry: &MockServer) -> BlobBody {
+    let request = blob_of_client(Digest::sha256(b"")).plain(true);
+    plain(registry).download(request, 0..2, 10).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_plain_read_has_its_range_only_at_the_storage() {
+    let sender = MockServer::start(|request| MockResponse::new(200, "0123456789").ranged(request));
+    let body = plain_start(&sender).await;
+    assert_eq!((body.is_direct, body.range), (true, 0..10));
+
+    let url = sender.url();
+    let registry = MockServer::start(move |_| MockResponse::new(307, "").with("location", &url));
+    let body = plain_start(&registry).await;
+    assert_eq!((body.is_direct, body.range), (false, 0..2));
+    assert_eq!(registry.seen()[0].header("range"), "");
+}
+
+#[tokio::test]
+async fn a_cache_miss_is_recognised_by_its_headers() {
+    for (name, value, is_miss) in [
+        ("x-cache", "MISS from squid", true),
+        ("cache-status", "squid;fwd=miss", true),
+        ("x-cache-status", "EXPIRED", true),
+        ("age", "0", true),
+        ("x-cache", "HIT from squid", false),
+        ("age", "12", false),
+        ("cache-control", "max-age=31536000", false),
+        ("via", "1.1 google", false),
+    ] {
+        let cache = MockServer::start(move |_| answer(200, &[(name, value)], "0123456789"));
+        assert_eq!(plain_start(&cache).await.is_cache_miss, is_miss, "{value}");
+    }
+}

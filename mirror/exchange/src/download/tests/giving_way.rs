@@ -35,8 +35,7 @@ fn one_range_of_upstream_is_read_at_a_time() {
     let [(read, _)] = started[..] else {
         panic!("{started:?}");
     };
-    let ranged = true;
-    let started = DownloadEvent::ReadAnswered { read, ranged };
+    let started = answered(read, true);
     assert!(reads(&download.apply(at(1), started)).is_empty());
     for index in 0..63 {
         assert!(reads(&download.apply(at(2), DownloadEvent::ReadPiece { index })).is_empty());
@@ -72,10 +71,6 @@ const PAUSED: DownloadEvent = DownloadEvent::Leeway(Leeway::Paused);
 fn range(reader: u64, pieces: Range<u32>) -> DownloadEvent {
     let pieces = vec![pieces];
     DownloadEvent::Ranges { reader, pieces }
-}
-
-fn answered(read: u64) -> DownloadEvent {
-    DownloadEvent::ReadAnswered { read, ranged: true }
 }
 
 fn urgent(pieces: Range<u32>) -> AwaitedPieces {
@@ -188,7 +183,7 @@ fn a_lease_holder_reads_a_childs_range_and_then_goes_on_in_small_steps() {
     assert_eq!(reads(&download.apply(at(0), lease(1, vec![0..240]))), []);
     let started = download.apply(at(1), DownloadEvent::Awaited(urgent(100..102)));
     assert_eq!(reads(&started), [(1, 100..102)]);
-    assert_eq!(reads(&download.apply(at(2), answered(1))), []);
+    assert_eq!(reads(&download.apply(at(2), answered(1, true))), []);
     for index in 100..102 {
         download.apply(at(200), DownloadEvent::ReadPiece { index });
     }
@@ -206,7 +201,7 @@ fn a_range_deep_in_a_running_read_replaces_that_read() {
     let (reader, piece) = (1, Some(0));
     download.apply(at(0), DownloadEvent::Cursor { reader, piece });
     download.apply(at(0), lease(1, vec![0..240]));
-    download.apply(at(1), answered(1));
+    download.apply(at(1), answered(1, true));
     assert_eq!(download.apply(at(2), range(2, 50..51)), []);
     let actions = download.apply(at(252), DownloadEvent::Tick);
     assert!(actions.contains(&DownloadAction::CancelRead(1)));
@@ -217,7 +212,7 @@ fn a_range_deep_in_a_running_read_replaces_that_read() {
 fn a_pause_cancels_a_long_read_and_is_no_stall() {
     let mut download = download(240);
     download.apply(at(0), lease(1, vec![0..240]));
-    download.apply(at(1), answered(1));
+    download.apply(at(1), answered(1, true));
     assert_eq!(download.apply(at(2), PAUSED), []);
     let actions = download.apply(at(252), DownloadEvent::Tick);
     assert!(actions.contains(&DownloadAction::CancelRead(1)));
@@ -236,7 +231,7 @@ fn a_pause_spares_the_read_of_a_registry_without_ranges() {
     let mut download = download(240);
     download.apply(at(0), lease(1, vec![0..240]));
     let (read, ranged) = (1, false);
-    download.apply(at(1), DownloadEvent::ReadAnswered { read, ranged });
+    download.apply(at(1), answered(read, ranged));
     download.apply(at(2), PAUSED);
     let actions = download.apply(at(1000), DownloadEvent::Tick);
     assert!(!actions.contains(&DownloadAction::CancelRead(1)));

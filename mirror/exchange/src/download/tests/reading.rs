@@ -7,8 +7,7 @@ fn a_reader_waits_for_its_children_but_not_for_ever() {
     let mut download = download(200);
     download.apply(at(0), lease(1, vec![0..200]));
     download.apply(at(0), DownloadEvent::Followed { has_children: true });
-    let ranged = true;
-    download.apply(at(0), DownloadEvent::ReadAnswered { read: 1, ranged });
+    download.apply(at(0), answered(1, true));
     for index in 0..128 {
         download.apply(at(2), DownloadEvent::ReadPiece { index });
         if index % 64 == 63 {
@@ -35,8 +34,7 @@ fn pieces_at_a_client_position_are_read_first() {
     assert_eq!(reads(&download.apply(at(0), cursor(392))), []);
     let started = reads(&download.apply(at(0), lease(1, vec![0..400])));
     assert_eq!(started, [(1, 392..400)]);
-    let ranged = true;
-    download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
+    download.apply(at(1), answered(1, true));
     let pieces =
         (392..400).flat_map(|index| download.apply(at(2), DownloadEvent::ReadPiece { index }));
     assert_eq!(
@@ -55,19 +53,17 @@ fn two_are_allowed() -> DownloadEvent {
         of_node: 2,
         ..ReadWidth::FIRST
     };
-    DownloadEvent::ReadBytes { bytes: 1, width }
+    DownloadEvent::ReadBytes {
+        read: 1,
+        bytes: 1,
+        width,
+    }
 }
 
 /// Leases everything, and has a second read begin.
 fn reads_a_second(download: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
     download.apply(at(0), lease(1, vec![0..200]));
-    let mut started = download.apply(
-        at(1),
-        DownloadEvent::ReadAnswered {
-            read: 1,
-            ranged: true,
-        },
-    );
+    let mut started = download.apply(at(1), answered(1, true));
     started.extend(download.apply(at(10), two_are_allowed()));
     reads(&started)
 }
@@ -202,7 +198,7 @@ fn a_request_goes_on_to_the_end_of_a_lease_that_has_shrunk() {
     let mut download = download(20);
     download.apply(at(0), lease(1, vec![0..20]));
     let (read, ranged) = (1, true);
-    download.apply(at(10), DownloadEvent::ReadAnswered { read, ranged });
+    download.apply(at(10), answered(read, ranged));
     assert_eq!(download.apply(at(20), lease(1, vec![0..16])), []);
     let cancelled_after = (0..20).find(|index| {
         let index = *index;
@@ -227,8 +223,9 @@ fn a_trial_without_ranges_ends_after_its_bytes_and_is_reported_at_once() {
     };
     download.apply(at(0), DownloadEvent::Scheduler(TaskEvent::Lease(trial)));
     let (read, ranged) = (1, false);
-    download.apply(at(1), DownloadEvent::ReadAnswered { read, ranged });
+    download.apply(at(1), answered(read, ranged));
     let piece = || DownloadEvent::ReadBytes {
+        read,
         bytes: PIECE,
         width: ReadWidth::FIRST,
     };
@@ -246,8 +243,7 @@ fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
     let started = reads(&download.apply(at(0), lease(1, vec![0..200])));
     assert_eq!(started, [(1, 0..8)]);
     assert_eq!(reads(&download.apply(at(1), two_are_allowed())), []);
-    let ranged = true;
-    let started = DownloadEvent::ReadAnswered { read: 1, ranged };
+    let started = answered(1, true);
     assert_eq!(reads(&download.apply(at(2), started)), [(2, 8..16)]);
 }
 
@@ -255,13 +251,7 @@ fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
 fn an_upstream_without_ranges_is_read_in_one_stream() {
     let mut download = download(100);
     download.apply(at(0), lease(1, vec![0..100]));
-    let actions = download.apply(
-        at(1),
-        DownloadEvent::ReadAnswered {
-            read: 1,
-            ranged: false,
-        },
-    );
+    let actions = download.apply(at(1), answered(1, false));
     assert_eq!(reads(&actions), []);
     for index in 0..100 {
         assert_eq!(
@@ -274,7 +264,6 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
 
 #[test]
 fn an_ignored_range_is_requested_again_until_upstream_ignores_all() {
-    let answered = |read, ranged| DownloadEvent::ReadAnswered { read, ranged };
     let mut download = download(200);
     download.apply(at(0), lease(1, vec![0..200]));
     download.apply(at(1), answered(1, true));
@@ -295,8 +284,7 @@ fn an_ignored_range_is_requested_again_until_upstream_ignores_all() {
 fn a_lease_that_shrinks_stops_what_is_outside_it() {
     let mut download = download(200);
     download.apply(at(0), lease(1, vec![0..200]));
-    let ranged = true;
-    download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
+    download.apply(at(1), answered(1, true));
     download.apply(at(2), two_are_allowed());
     let actions = download.apply(at(3), lease(1, vec![0..8]));
     assert!(
@@ -354,7 +342,7 @@ fn a_read_whose_rest_may_be_in_flight_stops_when_the_new_reader_is_ahead() {
     let mut download = download(8);
     download.apply(at(0), lease(1, vec![0..8]));
     let (read, ranged) = (1, true);
-    download.apply(at(1000), DownloadEvent::ReadAnswered { read, ranged });
+    download.apply(at(1000), answered(read, ranged));
     download.apply(at(1000), lease(1, vec![0..1]));
     let actions = download.apply(at(1010), DownloadEvent::ReadPiece { index: 0 });
     assert!(!actions.contains(&DownloadAction::CancelRead(read)));

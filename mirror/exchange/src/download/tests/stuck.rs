@@ -105,10 +105,7 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
     let mut tries = 1;
     for tenth in 51..=300 {
         // It answers, and sends nothing.
-        let started = DownloadEvent::ReadAnswered {
-            read: tries,
-            ranged: true,
-        };
+        let started = answered(tries, true);
         download.apply(at(tenth * 100), started);
         let ended = DownloadEvent::ReadEnded {
             read: tries,

@@ -2,6 +2,7 @@
 //!
 //! A request cannot be shortened once it is sent, and a cancelled one wastes the bytes in flight. So a read that is in the
 //! way gets a moment to finish, and the background reads that follow a cancelled one are too short to be in the way.
+//! A [plain read](super::plain) that gives way to other downloads only pauses.
 
 use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
@@ -43,7 +44,7 @@ impl UpstreamReader {
         for mut run in urgent.runs() {
             while !run.is_empty() && self.reads.len() < most {
                 let end = run.end.min(run.start.saturating_add(length));
-                self.start_read(core, run.start..end);
+                self.start_read(core, run.start..end, false);
                 run.start = end;
             }
         }
@@ -65,8 +66,13 @@ impl UpstreamReader {
         };
         let overdue = self.reads.iter().filter(|(_, read)| is_overdue(read));
         let overdue: Vec<_> = overdue.map(|(number, _)| *number).collect();
-        if !overdue.is_empty() {
-            core.demand.interrupted(now);
+        if overdue.is_empty() {
+            return;
+        }
+        core.demand.interrupted(now);
+        if core.demand.is_paused() || !self.avoids_ranges() {
+            self.release_reads(core, &overdue);
+        } else {
             self.cancel_reads(core, |number, _| overdue.contains(&number));
         }
     }

@@ -71,10 +71,14 @@ impl ReadPace {
     }
 }
 
+pub(super) fn is_divisible(core: &DownloadCore) -> bool {
+    core.geometry.size() > SMALL_BLOB && !core.is_guest()
+}
+
 impl UpstreamReader {
     fn reads_to_the_end(&self) -> bool {
         match self.later_requests {
-            _ if self.ranged == Some(false) => true,
+            _ if self.ranged == Some(false) || self.avoids_ranges() => true,
             LaterRequests::Doubtful => true,
             LaterRequests::AtStorage => self.width.limit == SpeedLimit::Link,
             LaterRequests::Accepted => false,
@@ -83,15 +87,20 @@ impl UpstreamReader {
 
     /// Whether runs of pieces are cut into several requests.
     pub(super) fn cuts_runs(&self, core: &DownloadCore) -> bool {
-        core.geometry.size() > SMALL_BLOB && !core.is_guest() && !self.reads_to_the_end()
+        is_divisible(core) && !self.reads_to_the_end()
     }
 
     /// Whether the download takes a share of the node's connections.
     pub(super) fn is_parallel(&self, core: &DownloadCore) -> bool {
+        self.may_widen(core) && !self.reads_to_the_end()
+    }
+
+    /// Whether the download could use several connections, if upstream allows.
+    pub(super) fn may_widen(&self, core: &DownloadCore) -> bool {
         // On a shared link, more connections would only win a trial at the cost of the other reader.
         let trial_bytes = self.lease.as_ref().and_then(|lease| lease.trial_bytes);
-        let may_widen = trial_bytes.unwrap_or(0) == 0 || self.width.limit == SpeedLimit::Connection;
-        may_widen && self.cuts_runs(core) && !core.demand.is_low_priority(core.now)
+        let is_fair = trial_bytes.unwrap_or(0) == 0 || self.width.limit == SpeedLimit::Connection;
+        is_fair && is_divisible(core) && !core.demand.is_low_priority(core.now)
     }
 
     pub(super) fn parallel_reads(&self, core: &DownloadCore) -> usize {
@@ -111,12 +120,13 @@ impl UpstreamReader {
         length: u32,
         is_awaited: bool,
     ) -> bool {
-        let Some(oldest) = self.reads.values().next() else {
+        let Some((number, oldest)) = self.reads.first_key_value() else {
             return true;
         };
         let parallel = self.parallel_reads(core);
         let most = (parallel + MAX_OVERLAPPING).min(MAX_PARALLEL_READS);
         if self.ranged != Some(true)
+            || self.awaits_probe()
             || core.is_guest()
             || core.demand.is_low_priority(core.now)
             || self.reads.len() >= most.min(self.ceiling.at(core.now))
@@ -130,7 +140,12 @@ impl UpstreamReader {
         let span = length
             .saturating_mul(parallel as u32)
             .max(core.geometry.pieces_in(IN_FLIGHT));
-        let is_close = start.saturating_sub(oldest.position) / 2 <= span;
+        let front = if self.is_plain(*number) {
+            oldest.pieces.end
+        } else {
+            oldest.position
+        };
+        let is_close = start.saturating_sub(front) / 2 <= span;
         (is_awaited || is_close) && self.full_reads(core) < parallel + usize::from(is_awaited)
     }
 
@@ -240,14 +255,13 @@ impl UpstreamReader {
                 u64::from(self.range_length(core, u32::MAX)) * core.geometry.piece_length();
             left > (3 * length).max(last.bytes_in(2 * MIN_LAG))
         };
-        let lagging = self
-            .reads
-            .iter()
-            .filter(|(_, read)| is_lagging(read) || is_too_long(read));
+        let lagging = self.reads.iter().filter(|(number, read)| {
+            is_lagging(read) || (is_too_long(read) && !self.is_plain(**number))
+        });
         let lagging: Vec<_> = lagging.map(|(number, _)| *number).collect();
         // Where many are slow, the cause is one that new connections would meet too.
         if lagging.len() <= self.parallel_reads(core).div_ceil(4) {
-            self.cancel_reads(core, |number, _| lagging.contains(&number));
+            self.release_reads(core, &lagging);
         }
     }
 }

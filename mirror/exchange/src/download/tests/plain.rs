@@ -1,0 +1,281 @@
+//! Downloads from registries that send their blobs themselves.
+
+use proptest::prelude::*;
+
+use super::upstream_model::*;
+use super::*;
+
+const REGISTRY: ModelStorage = ModelStorage {
+    server: ModelServer::Registry,
+    ..LIMITED
+};
+
+fn served_by(server: ModelServer) -> ModelStorage {
+    ModelStorage { server, ..LIMITED }
+}
+
+#[test]
+fn a_registry_that_limits_each_connection_is_almost_as_fast_as_storage() {
+    for sizes in [&[200 * MB][..], &[100 * MB, 60 * MB, 38 * MB, MB, MB]] {
+        let (direct, storage) = (read(REGISTRY, sizes), read(LIMITED, sizes));
+        assert!(
+            direct.ms < storage.ms + 400 && direct.bytes < 201 * MB,
+            "{direct:?} {storage:?}"
+        );
+    }
+}
+
+#[test]
+fn a_huge_layer_fills_a_fast_link_to_a_registry() {
+    let registry = ModelStorage {
+        link: 1250 * MB,
+        connection: 75 * MB,
+        latency_ms: 40,
+        ..REGISTRY
+    };
+    let read = read(registry, &[10_000 * MB]);
+    assert!(read.ms < 10_500 && read.most_ahead < 800 * MB, "{read:?}");
+}
+
+#[test]
+fn a_layer_that_takes_a_few_seconds_has_one_request() {
+    let registry = ModelStorage {
+        connection: 25 * MB,
+        ..REGISTRY
+    };
+    assert_eq!(read(registry, &[100 * MB]).requests, 1);
+}
+
+#[test]
+fn a_cold_nginx_cache_fetches_each_layer_once() {
+    for sizes in [&[17 * MB][..], &[200 * MB], &[48 * MB; 3]] {
+        let mut node = ModelNode::new(REGISTRY);
+        // The node has found that many connections pay off.
+        for earlier in [0, 200 * MB] {
+            if earlier > 0 {
+                node.storage.server = ModelServer::Registry;
+                node.read(&[earlier]);
+            }
+            node.storage.server = ModelServer::ColdNginx;
+            let read = node.read(sizes);
+            assert_eq!(read.bytes, sizes.iter().sum::<u64>(), "{read:?}");
+            assert!(read.requests <= 2 * sizes.len(), "{read:?}");
+        }
+    }
+}
+
+#[test]
+fn a_cache_that_names_its_miss_gets_one_request_that_is_read_to_its_end() {
+    let read = read(served_by(ModelServer::Squid), &[48 * MB]);
+    assert_eq!((read.requests, read.whole_responses), (1, 1));
+}
+
+#[test]
+fn a_server_that_reads_up_to_each_offset_reads_little_twice() {
+    for size in [17 * MB, 48 * MB, 200 * MB] {
+        let read = read(served_by(ModelServer::Skipping(1)), &[size]);
+        assert!(read.bytes < size + MB && read.requests == 2, "{read:?}");
+    }
+    // The first probe is slow, but not late.
+    for factor in [4, 10, 20] {
+        let read = read(served_by(ModelServer::Skipping(factor)), &[100 * MB]);
+        assert!(
+            read.bytes < 120 * MB && read.requests <= 4,
+            "{factor}: {read:?}"
+        );
+    }
+    // Only ranges far into the layer are late.
+    let read = read(served_by(ModelServer::Skipping(100)), &[200 * MB]);
+    assert!(read.ms < 140_000, "{read:?}");
+}
+
+#[test]
+fn a_registry_that_ignores_the_probes_range_sends_one_copy() {
+    let read = read(served_by(ModelServer::WithoutRanges), &[48 * MB]);
+    assert_eq!((read.requests, read.bytes), (2, 48 * MB));
+}
+
+#[test]
+fn a_registry_that_drains_finishes_the_plain_read() {
+    for from in [100, 500, 700, 1000, 2000, 3000] {
+        let registry = ModelStorage {
+            drains_ms: (from, u64::MAX),
+            ..REGISTRY
+        };
+        let read = read(registry, &[200 * MB]);
+        assert!(
+            read.whole_responses == 1 && read.ms < 140_000,
+            "{from}: {read:?}"
+        );
+    }
+}
+
+#[test]
+fn ranges_return_after_a_short_drain() {
+    let registry = ModelStorage {
+        drains_ms: (3000, 4500),
+        ..REGISTRY
+    };
+    let read = read(registry, &[400 * MB]);
+    assert!(read.ms < 50_000, "267000 ms on one connection: {read:?}");
+}
+
+#[test]
+fn a_gateway_that_limits_connections_is_hardly_ever_full() {
+    for max_open in [4, 8, 16] {
+        let registry = ModelStorage {
+            max_open,
+            ..REGISTRY
+        };
+        let read = read(registry, &[150 * MB]);
+        assert!(read.ms_full < read.ms / 20, "{max_open}: {read:?}");
+    }
+}
+
+#[test]
+fn probes_without_gain_cost_little_and_leave_the_plain_read_open() {
+    let registry = ModelStorage {
+        server: ModelServer::Registry,
+        ..THIN_LINK
+    };
+    for (sizes, percent) in [
+        (&[60 * MB][..], 110),
+        (&[300 * MB; 3], 102),
+        (&[900 * MB], 102),
+    ] {
+        let read = read(registry, sizes);
+        let size: u64 = sizes.iter().sum();
+        assert!(read.bytes < size * percent / 100, "{read:?}");
+        assert_eq!(read.whole_responses, sizes.len(), "{read:?}");
+    }
+}
+
+#[test]
+fn a_plain_read_pauses_for_other_downloads_and_goes_on() {
+    let mut download = download(240);
+    download.apply(at(0), lease(1, vec![0..240]));
+    let (read, ranged, server) = (1, false, BlobServer::Registry);
+    download.apply(
+        at(1),
+        DownloadEvent::ReadAnswered {
+            read,
+            ranged,
+            server,
+        },
+    );
+    download.apply(at(2), DownloadEvent::Leeway(Leeway::Paused));
+    let only_order = |actions: Vec<DownloadAction>| match actions[..] {
+        [DownloadAction::SteerPlainRead(orders)] => (orders.read, orders.pause_at),
+        _ => panic!("{actions:?}"),
+    };
+    assert_eq!(
+        only_order(download.apply(at(252), DownloadEvent::Tick)),
+        (1, 0)
+    );
+    let (reader, piece) = (1, Some(0));
+    let joined = download.apply(at(300), DownloadEvent::Cursor { reader, piece });
+    assert_eq!(only_order(joined), (1, 240));
+}
+
+#[test]
+fn a_prefetch_is_probed_early_so_that_its_late_client_gets_ranges() {
+    let bytes = |read, reads| DownloadEvent::ReadBytes {
+        read,
+        bytes: PIECE,
+        width: ReadWidth {
+            reads,
+            of_node: reads,
+            ..ReadWidth::FIRST
+        },
+    };
+    for is_prompt in [true, false] {
+        let mut download = download(240);
+        download.apply(at(0), DownloadEvent::Leeway(Leeway::OneTransfer));
+        download.apply(at(0), lease(1, vec![0..240]));
+        let server = BlobServer::Registry;
+        let answered = |read, ranged| DownloadEvent::ReadAnswered {
+            read,
+            ranged,
+            server,
+        };
+        download.apply(at(10), answered(1, false));
+        assert_eq!(reads(&download.apply(at(210), bytes(1, 1))), [(2, 7..8)]);
+        if is_prompt {
+            download.apply(at(220), answered(2, true));
+            download.apply(at(220), bytes(2, 1));
+        }
+        assert_eq!(reads(&download.apply(at(800), DownloadEvent::Tick)), []);
+        download.apply(at(6000), DownloadEvent::Leeway(Leeway::Full));
+        download.set_own_wait(Some(WaitCause::Limit));
+        download.apply(at(6000), DownloadEvent::Tick);
+        let limited = reads(&download.apply(at(6050), bytes(1, 2)));
+        assert_eq!(limited, [], "more connections gain nothing under a limit");
+        download.set_own_wait(None);
+        let later = reads(&download.apply(at(6100), DownloadEvent::Tick));
+        assert_eq!(later.len(), usize::from(is_prompt));
+    }
+}
+
+#[test]
+fn a_paused_plain_read_ends_with_its_lease() {
+    let mut download = download(240);
+    download.apply(at(0), lease(1, vec![0..240]));
+    let (read, ranged, server) = (1, false, BlobServer::Registry);
+    download.apply(
+        at(1),
+        DownloadEvent::ReadAnswered {
+            read,
+            ranged,
+            server,
+        },
+    );
+    download.apply(at(2), DownloadEvent::Leeway(Leeway::Paused));
+    download.apply(at(252), DownloadEvent::Tick);
+    let revoked = DownloadEvent::Scheduler(TaskEvent::LeaseRevoked(1));
+    assert_eq!(
+        download.apply(at(300), revoked),
+        [DownloadAction::CancelRead(1)]
+    );
+}
+
+#[test]
+fn a_resumed_download_requests_its_rest_at_once_from_a_registry() {
+    let mut download = download(400);
+    let started = reads(&download.apply(at(0), lease(1, vec![100..400])));
+    assert_eq!(started, [(1, 100..108)]);
+    let (read, ranged, server) = (1, true, BlobServer::Registry);
+    let mut actions = download.apply(
+        at(1),
+        DownloadEvent::ReadAnswered {
+            read,
+            ranged,
+            server,
+        },
+    );
+    for index in 100..108 {
+        actions.extend(download.apply(at(2), DownloadEvent::ReadPiece { index }));
+    }
+    assert_eq!(reads(&actions), [(2, 108..400)]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { max_shrink_iters: 0, ..ProptestConfig::with_cases(32) })]
+
+    #[test]
+    fn no_fault_of_later_requests_makes_a_download_much_slower_than_a_direct_pull(
+        connection in MB..10 * MB,
+        connections in 1u64..50,
+        latency_ms in 0u64..60,
+        max_open in 3usize..60,
+        (from, lasts) in (200u64..8000, 0u64..20_000),
+        blobs in 1usize..4,
+    ) {
+        let link = connection * connections;
+        let drains_ms = (from, from + lasts);
+        let registry = ModelStorage { link, connection, latency_ms, max_open, drains_ms, ..REGISTRY };
+        let size = 30 * connection;
+        let read = read(registry, &vec![size; blobs]);
+        let direct_ms = 30_000 * (blobs as u64).div_ceil(connections);
+        prop_assert!(read.ms < direct_ms + from + 6000, "{direct_ms} ms directly: {read:?}");
+    }
+}
