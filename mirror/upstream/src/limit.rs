@@ -126,6 +126,16 @@ impl UpstreamSlots {
         }
     }
 
+    /// Records whether the registry's own host has sent the last blob, and not its storage.
+    pub(super) fn set_direct(&self, is_direct: bool) {
+        self.bulk.set_direct(is_direct);
+    }
+
+    /// Records a 503 for a download.
+    pub(super) fn overloaded(&self) {
+        self.bulk.overloaded();
+    }
+
     /// Records a 429 for a download. Returns whether fewer slots are the remedy, and not a backoff.
     pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
         self.bulk.refused(account, wait)

@@ -218,6 +218,12 @@ impl RegistryTransport {
             tracing::warn!(registry = %self.registry(), %error, "upstream rejects a request of this node; check its url and client_cert_file");
         }
         let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
+        if is_download && response.status().is_success() {
+            self.slots.set_direct(is_direct);
+        }
+        if is_download && response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            self.slots.overloaded();
+        }
         if response.status() == StatusCode::TOO_MANY_REQUESTS && !is_verbatim {
             self.counts.rate_limited();
             let wait = self.failures.named_wait(response.headers());

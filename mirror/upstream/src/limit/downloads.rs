@@ -5,9 +5,12 @@
 //! downloads that the registry does accept. So a 429 among other downloads lowers the number of slots instead, and the
 //! refused download queues again.
 //!
+//! A gateway before a registry may count the connections of all its clients, and answer 503 or 429. If the registry sends its
+//! blobs itself, further ranges then keep to half of the downloads that it has accepted at once.
+//!
 //! Background downloads get half of the slots at most, and none of them starts just after such a 429.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +26,7 @@ use crate::failures::MAX_WAIT;
 
 /// Background downloads that start at once. Each answer allows one more, so a limit is met by one request and not by a burst.
 const FIRST_WINDOW: usize = 2;
-/// How long background downloads keep away from a limit that the registry has shown.
+/// How long background downloads keep away from a limit that the registry has shown, and ranges from one that it has shown twice.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// How long a 429 without `Retry-After` lowers the slots. The other downloads go on meanwhile.
@@ -78,12 +81,16 @@ struct DownloadSlotState {
     /// The present limit on background downloads.
     window: usize,
     shown: Option<ShownLimit>,
-    /// The last 429, whatever its cause. Further ranges stay below it, which leaves a download for other pulls. After a
-    /// second one they do so for a minute.
-    last_refusal: Option<ShownLimit>,
+    /// The limit on further ranges after the last refusal, whatever its cause.
+    for_ranges: Option<ShownLimit>,
+    /// Whether the registry sends its blobs itself.
+    is_direct: bool,
+    /// The running downloads that have a response, and their highest number since the slots were last idle.
+    accepted: BTreeSet<u64>,
+    most_accepted: usize,
 }
 
-/// The downloads that were running when the registry refused one more.
+/// The downloads that may run, after the registry has refused one too many.
 #[derive(Debug, Clone, Copy)]
 struct ShownLimit {
     downloads: usize,
@@ -114,6 +121,30 @@ impl DownloadSlotState {
         let background = self.running.values().filter(|one| one.is_background());
         self.running.len() < self.limit(now, is_background)
             && (!is_background || background.count() < self.window.min(self.max.div_ceil(2)))
+    }
+
+    /// Limits further ranges until `until`, or for `if_repeated` after a recent refusal.
+    fn limit_ranges(&mut self, limit: ShownLimit, if_repeated: Duration) {
+        let until = match self.for_ranges {
+            Some(last) if limit.at < last.until => last.until.max(limit.until),
+            Some(last) if limit.at < last.at + REMEMBERED_FOR => limit.at + if_repeated,
+            _ => limit.until,
+        };
+        self.for_ranges = Some(ShownLimit { until, ..limit });
+    }
+
+    /// Returns whether it has. Storage serves no other clients through a gateway, and a single download shows no limit.
+    fn halve_ranges(&mut self, at: Instant) -> bool {
+        let applies = self.is_direct && self.most_accepted > 1;
+        if applies {
+            let limit = ShownLimit {
+                downloads: self.most_accepted / 2,
+                at,
+                until: at + MAX_WAIT,
+            };
+            self.limit_ranges(limit, REMEMBERED_FOR);
+        }
+        applies
     }
 
     /// How many more slots large blobs may take.
@@ -160,7 +191,10 @@ impl DownloadSlots {
             running: BTreeMap::new(),
             window: FIRST_WINDOW,
             shown: None,
-            last_refusal: None,
+            for_ranges: None,
+            is_direct: false,
+            accepted: BTreeSet::new(),
+            most_accepted: 0,
         };
         Self(Arc::new((Mutex::new(state), Notify::new())))
     }
@@ -172,10 +206,8 @@ impl DownloadSlots {
         let now = Instant::now();
         let ahead = state.eligible().filter(|(_, one)| !one.is_background());
         let ahead = ahead.take(state.max).count();
-        let limit = match state.last_refusal {
-            Some(refusal) if kind == SlotKind::FurtherRange && now < refusal.until => {
-                refusal.downloads.saturating_sub(1)
-            }
+        let limit = match state.for_ranges {
+            Some(limit) if kind == SlotKind::FurtherRange && now < limit.until => limit.downloads,
             _ => state.limit(now, false),
         };
         state.running.len() + ahead < limit
@@ -226,12 +258,11 @@ impl DownloadSlots {
                     wait.min(MAX_WAIT)
                 },
         };
-        let until = match state.last_refusal {
-            Some(last) if at < last.until => last.until.max(shown.until),
-            Some(last) if at < last.at + REMEMBERED_FOR => at + MAX_WAIT,
-            _ => shown.until,
-        };
-        state.last_refusal = Some(ShownLimit { until, ..shown });
+        if !state.halve_ranges(at) {
+            // This leaves a download for other pulls.
+            let downloads = shown.downloads.saturating_sub(1);
+            state.limit_ranges(ShownLimit { downloads, ..shown }, MAX_WAIT);
+        }
         let of_account = || state.running.values().filter(|one| one.account == account);
         let has_added = of_account().any(|one| one.is_background() || one.kind != SlotKind::Small);
         if of_account().count() < 2 || (wait > SHORT_WAIT && !has_added) {
@@ -239,6 +270,15 @@ impl DownloadSlots {
         }
         state.shown = Some(shown);
         true
+    }
+
+    pub(super) fn set_direct(&self, is_direct: bool) {
+        self.0.0.lock().is_direct = is_direct;
+    }
+
+    /// Records a 503 for a download.
+    pub(super) fn overloaded(&self) {
+        self.0.0.lock().halve_ranges(Instant::now());
     }
 
     pub(super) fn are_lowered(&self) -> bool {
@@ -259,6 +299,8 @@ impl DownloadSlot {
     pub(super) fn answered(&self) {
         let (state, changed) = &*self.slots.0;
         let mut state = state.lock();
+        state.accepted.insert(self.ticket);
+        state.most_accepted = state.most_accepted.max(state.accepted.len());
         let request = state.running.get(&self.ticket);
         if request.is_some_and(DownloadRequest::is_background) {
             state.window += 1;
@@ -273,8 +315,9 @@ impl Drop for DownloadSlot {
         let mut state = state.lock();
         state.queued.remove(&self.ticket);
         state.running.remove(&self.ticket);
+        state.accepted.remove(&self.ticket);
         if state.queued.is_empty() && state.running.is_empty() {
-            state.window = FIRST_WINDOW;
+            (state.window, state.most_accepted) = (FIRST_WINDOW, 0);
         }
         changed.notify_waiters();
     }
@@ -368,6 +411,41 @@ mod tests {
         assert!(slots.has_room(SlotKind::Small) && !slots.has_room(SlotKind::FurtherRange));
         running.truncate(2);
         assert!(slots.has_room(SlotKind::FurtherRange));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ranges_leave_half_of_a_full_gateway_to_other_clients() {
+        let refusals: [fn(&DownloadSlots); 2] = [DownloadSlots::overloaded, |slots| {
+            slots.refused(ANONYMOUS, Duration::ZERO);
+        }];
+        for refuse in refusals {
+            let slots = DownloadSlots::new(20);
+            slots.set_direct(true);
+            for lasts in [MAX_WAIT, REMEMBERED_FOR] {
+                let mut running = fill(&slots, true);
+                running.iter().take(8).for_each(DownloadSlot::answered);
+                refuse(&slots);
+                tokio::time::advance(lasts - Duration::from_secs(1)).await;
+                running.truncate(4);
+                assert!(slots.has_room(SlotKind::Large) && !slots.has_room(SlotKind::FurtherRange));
+                running.truncate(3);
+                assert!(slots.has_room(SlotKind::FurtherRange));
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_503_from_storage_or_beside_one_download_limits_no_ranges() {
+        for (is_direct, accepted) in [(false, 8), (true, 1)] {
+            let slots = DownloadSlots::new(20);
+            slots.set_direct(is_direct);
+            let mut running = fill(&slots, true);
+            running.truncate(accepted);
+            running.iter().for_each(DownloadSlot::answered);
+            slots.overloaded();
+            assert!(slots.has_room(SlotKind::FurtherRange));
+        }
     }
 
     #[tokio::test]

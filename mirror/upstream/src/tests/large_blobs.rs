@@ -152,3 +152,26 @@ async fn a_cache_miss_is_recognised_by_its_headers() {
         assert_eq!(plain_start(&cache).await.is_cache_miss, is_miss, "{value}");
     }
 }
+
+#[tokio::test]
+async fn a_gateways_503_leaves_no_room_for_further_ranges() {
+    let gateway = MockServer::start(|request| match request.before {
+        0..4 => MockResponse::new(200, "0123456789"),
+        _ => MockResponse::refusal(503),
+    });
+    let upstream = client(settings::UpstreamSettings {
+        max_connections: 16,
+        ..settings(gateway.url())
+    })
+    .upstream;
+    let open = || upstream.download(blob_of_client(Digest::sha256(b"")), 0..10, 10);
+    let mut accepted = Vec::new();
+    while let Ok(body) = open().await {
+        assert!(upstream.has_room(SlotKind::FurtherRange));
+        accepted.push(body);
+    }
+    accepted.truncate(2);
+    assert!(!upstream.has_room(SlotKind::FurtherRange));
+    accepted.truncate(1);
+    assert!(upstream.has_room(SlotKind::FurtherRange));
+}
