@@ -106,7 +106,7 @@ impl TestImage {
 pub struct TestImages {
     /// Their bytes. A test that changes content has a [`RegistryContent`] of its own.
     pub content: RegistryContent,
-    /// OCI, six layers, 62 MB. The largest are read in parallel ranges.
+    /// OCI, six layers, 62 MB. The largest can be read in parallel ranges.
     pub big: TestImage,
     /// Docker schema 2, three layers, 21 MB: for pulls that are interrupted or lack room.
     pub middle: TestImage,

@@ -51,6 +51,8 @@ struct UpstreamState {
     rules: Mutex<InjectionRules>,
     guard: Mutex<TestUpstreamAuth>,
     link: MockLink,
+    /// The bytes per second of each body, which then does not use `link`.
+    rate_of_each: Mutex<Option<u64>>,
     front: SocketAddr,
     other: SocketAddr,
 }
@@ -116,6 +118,7 @@ impl TestUpstream {
             rules: Mutex::default(),
             guard: Mutex::default(),
             link: MockLink::default(),
+            rate_of_each: Mutex::default(),
             front: front.local_addr()?,
             other: other.local_addr()?,
         });
@@ -156,6 +159,11 @@ impl TestUpstream {
     /// The bandwidth of all bodies together; `None` is unlimited.
     pub fn throttle(&self, bytes_per_second: Option<u64>) {
         self.state.link.throttle(bytes_per_second);
+    }
+
+    /// Gives each later body a bandwidth of its own, as object storage does.
+    pub fn throttle_each(&self, bytes_per_second: u64) {
+        *self.state.rate_of_each.lock() = Some(bytes_per_second);
     }
 
     /// A throttled upstream sends no byte of any body for this time.
@@ -210,7 +218,7 @@ impl UpstreamState {
                 let normal = self.normal_response(request).await;
                 let mut normal =
                     normal.unwrap_or_else(|error| MockResponse::new(502, error.to_string()));
-                normal.link = Some((self.link.clone(), self.request_log.counter(logged)));
+                normal.link = Some((self.link_for_body(), self.request_log.counter(logged)));
                 normal.with_fault(fault)
             }
         };
@@ -219,6 +227,15 @@ impl UpstreamState {
         }
         self.request_log.answered(logged, response.status);
         response
+    }
+
+    fn link_for_body(&self) -> MockLink {
+        let Some(rate) = *self.rate_of_each.lock() else {
+            return self.link.clone();
+        };
+        let own = MockLink::default();
+        own.throttle(Some(rate));
+        own
     }
 
     /// First faults for all clients, then the check of credentials, then other faults.

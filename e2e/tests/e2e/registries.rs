@@ -4,6 +4,7 @@ mod clouds;
 mod comparison;
 mod environments;
 mod networks;
+mod plain_reads;
 mod quirks;
 mod registry_decides;
 mod scarcity;
