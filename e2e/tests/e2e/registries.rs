@@ -5,6 +5,7 @@ mod comparison;
 mod environments;
 mod explained_outages;
 mod networks;
+mod plain_reads;
 mod quirks;
 mod registry_decides;
 mod scarcity;

@@ -54,6 +54,8 @@ pub struct RegistryRequest {
     pub(crate) has_substitute: bool,
     /// `None` for work that no request of a client waits for, and for downloads.
     pub(crate) budget: Option<RequestBudget>,
+    /// Whether `Range` is sent only after a redirect to another host.
+    pub(crate) is_range_for_storage: bool,
     /// Set by the layer for authentication.
     pub(crate) authorization: HostAuthHeaders,
 }
@@ -150,6 +152,7 @@ impl RegistryRequest {
             is_verbatim: false,
             has_substitute: false,
             budget: None,
+            is_range_for_storage: false,
             authorization: HostAuthHeaders::default(),
         }
     }
