@@ -6,6 +6,7 @@ use darner_proto::id::Role;
 use darner_scheduler::server::BoundScheduler;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
+use darner_service::own_address::ColocatedRoles;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 
@@ -29,7 +30,8 @@ pub(crate) async fn serve(
         identity,
         &process.shutdown,
     )
-    .await?;
+    .await?
+    .beside(ColocatedRoles::of(process.command, &process.settings));
     let bound = scheduler.addresses();
     scheduler.serve();
     Ok(bound)

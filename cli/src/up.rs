@@ -12,6 +12,7 @@ use darner_manager::server::ManagerInstance;
 use darner_proto::id::Role;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
+use darner_service::own_address::ColocatedRoles;
 use darner_service::secret::Secret;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
@@ -102,6 +103,7 @@ async fn start(
         );
     }
     let manager = ManagerInstance::bind(settings, metrics, health, identity, shutdown).await?;
+    let manager = manager.beside(ColocatedRoles::of(ProcessCommand::Up, settings));
     let mut bound = manager.addresses();
     setup_link.set(manager.setup_link());
     // On a terminal the summary is enough.

@@ -17,6 +17,7 @@ use darner_proto::wire::authority_server::AuthorityServer;
 use darner_proto::wire::manager_server::{Manager, ManagerServer};
 use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity};
 use darner_service::listener::{AcceptPolicy, Listener};
+use darner_service::own_address::{CallerAddresses, ColocatedRoles};
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
@@ -74,6 +75,7 @@ struct ManagerService {
     images: ImageCatalogHandle,
     imports: Imports,
     removals: Removals,
+    colocated: ColocatedRoles,
     watchers: Arc<Semaphore>,
     metrics: ManagerMetrics,
     shutdown: ProcessShutdown,
@@ -93,6 +95,7 @@ pub(crate) struct RpcParts {
     pub(crate) imports: Imports,
     pub(crate) pull_reports: PullReportQueue,
     pub(crate) sites: ReportedSites,
+    pub(crate) colocated: ColocatedRoles,
     pub(crate) metrics: ManagerMetrics,
 }
 
@@ -109,6 +112,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         imports,
         pull_reports,
         sites,
+        colocated,
         metrics,
     } = parts;
     let pulls = pulls::PullsService {
@@ -132,6 +136,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         images,
         imports,
         removals,
+        colocated,
         watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
         metrics,
         shutdown: shutdown.clone(),
@@ -260,6 +265,7 @@ impl Manager for ManagerService {
         // Requires a certificate: passwords are never sent in plain-text clusters.
         let peer = PeerCaller::of(&request).require(MEMBERS)?.cloned();
         let is_seed = peer.is_some_and(|peer| peer.role == PeerRole::Member(Role::Seed));
+        let addresses = self.colocated.for_caller_of(&request);
         let request = request.into_inner();
         check_protocol(request.protocol)?;
         let id: HostId = request.id.parse()?;
@@ -277,6 +283,7 @@ impl Manager for ManagerService {
             members: self.members.clone(),
             host,
             is_seed,
+            addresses,
             first: true,
             shutdown: self.shutdown.clone(),
             _counted: CountedWatcher::new(self.metrics.watchers.clone(), permit),
@@ -295,6 +302,7 @@ struct Watcher {
     host: Option<Host>,
     /// Whether the subscriber reads upstream for others, by its certificate.
     is_seed: bool,
+    addresses: CallerAddresses,
     first: bool,
     shutdown: ProcessShutdown,
     _counted: CountedWatcher,
@@ -303,8 +311,10 @@ struct Watcher {
 impl Watcher {
     fn into_stream(self) -> BoxStream<'static, Result<wire::Configuration, Status>> {
         let messages = stream::unfold(self, |mut watcher| async move {
-            let configuration = watcher.next().await?;
-            let message = wire::Configuration::from(&*configuration);
+            let mut configuration = Arc::unwrap_or_clone(watcher.next().await?);
+            watcher.addresses.apply(&mut configuration.schedulers);
+            watcher.addresses.apply(&mut configuration.seeds);
+            let message = wire::Configuration::from(&configuration);
             Some((Ok(message), watcher))
         });
         messages.boxed()

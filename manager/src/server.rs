@@ -13,6 +13,7 @@ use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity};
 use darner_service::listener::Listener;
 use darner_service::metrics::MetricsRegistry;
+use darner_service::own_address::ColocatedRoles;
 use darner_service::secret::Secret;
 use darner_service::settings::{self, Settings};
 use darner_service::shutdown::ProcessShutdown;
@@ -69,6 +70,7 @@ pub struct ManagerInstance {
     history_file: Option<HistoryFile>,
     pulls_writer: PullReportWriter,
     members_writer: MembersWriter,
+    colocated: ColocatedRoles,
     rpc: Listener,
     api: Listener,
     metrics: ManagerMetrics,
@@ -223,12 +225,18 @@ impl ManagerInstance {
             removals,
             pulls_writer: PullReportWriter::new(database.clone(), pull_metrics),
             members_writer: MembersWriter::new(database, stored_members, health.part("database")),
+            colocated: ColocatedRoles::default(),
             rpc,
             api,
             metrics,
             part,
             shutdown: shutdown.clone(),
         })
+    }
+
+    /// Sets the roles that share this process.
+    pub fn beside(self, colocated: ColocatedRoles) -> Self {
+        Self { colocated, ..self }
     }
 
     /// The bound addresses, each with the listener's name.
@@ -271,6 +279,7 @@ impl ManagerInstance {
             history_file,
             pulls_writer,
             members_writer,
+            colocated,
             rpc,
             api,
             metrics,
@@ -288,6 +297,7 @@ impl ManagerInstance {
             counters: counters.clone(),
             images: images.clone(),
             imports: served.imports.clone(),
+            colocated,
             metrics,
         };
         let serving = rpc::serve(rpc, parts, shutdown.clone());

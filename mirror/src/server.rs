@@ -184,11 +184,6 @@ pub enum MirrorStartError {
         #[source]
         source: io::Error,
     },
-    /// The listener's address is a wildcard, so the address to advertise cannot be derived from it.
-    #[error(
-        "[pieces] advertise is needed where [pieces] listen is {0} and no route leads to a manager"
-    )]
-    Advertise(SocketAddr),
     #[error("[pieces] advertise cannot be used")]
     BadAdvertise(#[source] Invalid),
 }
@@ -210,7 +205,7 @@ impl MirrorServer {
             upstreams(settings, process.authorities, metrics, shutdown)?.limited(bandwidth.clone());
         let signer = signer(settings)?;
         let (socket, pieces_address) = peers::bind(settings).await?;
-        let me = host(settings, pieces_address, &signer).await?;
+        let me = host(settings, pieces_address, &signer)?;
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
         let offers = PrivateOffers::default();

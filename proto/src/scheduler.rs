@@ -273,6 +273,24 @@ pub enum SchedulerMessage {
 }
 
 impl SchedulerMessage {
+    /// The hosts that the receiver may connect to.
+    pub fn hosts_mut(&mut self) -> impl Iterator<Item = &mut Host> {
+        let (hosts, parents): (&mut [Host], &mut [Parent]) = match self {
+            Self::Members(hosts) | Self::Found { holders: hosts, .. } => (hosts, &mut []),
+            Self::Ping(host) => (std::slice::from_mut(host), &mut []),
+            Self::Parents { parents, .. } => (&mut [], parents),
+            Self::Welcome { .. }
+            | Self::Lease(_)
+            | Self::LeaseRevoked { .. }
+            | Self::Ask(_)
+            | Self::NoSource { .. }
+            | Self::PingsOrdered { .. }
+            | Self::Pinged { .. } => (&mut [], &mut []),
+        };
+        let parents = parents.iter_mut().map(|parent| &mut parent.host);
+        hosts.iter_mut().chain(parents)
+    }
+
     /// The first message of a scheduler of this version.
     pub fn welcome(scheduler: HostId) -> Self {
         Self::Welcome {

@@ -17,6 +17,7 @@ use darner_proto::wire;
 use darner_proto::wire::scheduler_server::Scheduler as SchedulerRpc;
 use darner_proto::wire::swarms_server::Swarms as SwarmsRpc;
 use darner_service::identity::{PeerCaller, PeerRole};
+use darner_service::own_address::{CallerAddresses, ColocatedRoles};
 use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -54,6 +55,7 @@ enum DriverInput {
 #[derive(Debug)]
 struct NodeStream {
     outgoing: MessageQueue,
+    addresses: CallerAddresses,
     stop: CancellationToken,
 }
 
@@ -61,6 +63,7 @@ struct NodeStream {
 pub struct SchedulerService {
     incoming: mpsc::Sender<DriverInput>,
     next_session: Arc<AtomicU64>,
+    pub(crate) colocated: ColocatedRoles,
     metrics: SchedulerMetrics,
     shutdown: ProcessShutdown,
 }
@@ -84,6 +87,7 @@ impl SchedulerService {
         Self {
             incoming,
             next_session: Arc::new(AtomicU64::new(1)),
+            colocated: ColocatedRoles::default(),
             metrics,
             shutdown: shutdown.clone(),
         }
@@ -103,6 +107,7 @@ impl SchedulerRpc for SchedulerService {
         }
         let caller = PeerCaller::of(&request);
         caller.require(PeerRole::NODES)?;
+        let addresses = self.colocated.for_caller_of(&request);
         let mut messages = request.into_inner();
         let hello = tokio::time::timeout(timeouts::HELLO, messages.message())
             .await
@@ -119,6 +124,7 @@ impl SchedulerRpc for SchedulerService {
         let stop = self.shutdown.cancellation().child_token();
         let opened = NodeStream {
             outgoing,
+            addresses,
             stop: stop.clone(),
         };
         let stopping = |_| Status::unavailable("the scheduler is stopping");
@@ -292,8 +298,9 @@ impl SchedulerDriver {
     /// Carries out one action. Returns an event if the node cannot be reached.
     fn execute(&mut self, action: SchedulerAction) -> Option<SchedulerEvent> {
         match action {
-            SchedulerAction::Send(session, message) => {
+            SchedulerAction::Send(session, mut message) => {
                 let stream = self.sessions.get(&session)?;
+                stream.addresses.apply(message.hosts_mut());
                 let sent = stream
                     .outgoing
                     .try_send(Ok(wire::SchedulerMessage::from(&message)));
@@ -390,6 +397,7 @@ mod tests {
         let stop = CancellationToken::new();
         let stream = NodeStream {
             outgoing,
+            addresses: CallerAddresses::default(),
             stop: stop.clone(),
         };
         driver.sessions.insert(session, stream);

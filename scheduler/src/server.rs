@@ -15,7 +15,7 @@ use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::{AcceptedCallers, PeerRole, ProcessIdentity};
 use darner_service::listener::{AcceptPolicy, Listener};
 use darner_service::metrics::MetricsRegistry;
-use darner_service::own_address;
+use darner_service::own_address::ColocatedRoles;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use tonic::service::Routes;
@@ -63,11 +63,6 @@ pub enum SchedulerStartError {
         #[source]
         source: io::Error,
     },
-    /// The listener's address is a wildcard, so the address to advertise cannot be derived from it.
-    #[error(
-        "[scheduler] advertise is needed where [scheduler] listen is {0} and no route leads to the manager"
-    )]
-    Advertise(SocketAddr),
     #[error("[scheduler] advertise cannot be used")]
     BadAdvertise(#[source] Invalid),
     #[error("the scheduler cannot be registered with the manager")]
@@ -86,7 +81,7 @@ impl BoundScheduler {
         let mut scheduler =
             Self::bind_embedded(settings, metrics, health, identity, shutdown).await?;
         let bound = scheduler.listener.address();
-        scheduler.directory = directory(settings, bound, &scheduler.identity, shutdown).await?;
+        scheduler.directory = directory(settings, bound, &scheduler.identity, shutdown)?;
         if let Some(directory) = scheduler.directory.clone() {
             directory.orders().report_health(health);
             health.add_check("membership", move || directory.problem());
@@ -128,6 +123,12 @@ impl BoundScheduler {
             part,
             shutdown: shutdown.clone(),
         })
+    }
+
+    /// Sets the roles that share this process with the manager.
+    pub fn beside(mut self, colocated: ColocatedRoles) -> Self {
+        self.service.colocated = colocated;
+        self
     }
 
     /// What it listens on, by name.
@@ -173,7 +174,7 @@ impl BoundScheduler {
 }
 
 /// Registers the scheduler with the manager; `None` without one.
-async fn directory(
+fn directory(
     settings: &Settings,
     bound: SocketAddr,
     identity: &ProcessIdentity,
@@ -182,13 +183,8 @@ async fn directory(
     let Some(manager) = &settings.manager.address else {
         return Ok(None);
     };
-    let address = match &settings.scheduler.advertise {
-        Some(advertise) => advertise.clone(),
-        None => own_address::advertised(bound, Some(manager))
-            .await
-            .ok_or(SchedulerStartError::Advertise(bound))?
-            .to_string(),
-    };
+    let advertise = settings.scheduler.advertise.clone();
+    let address = advertise.unwrap_or_else(|| bound.to_string());
     let host = Host {
         id: settings.node.id.clone(),
         address: parse_address(address).map_err(SchedulerStartError::BadAdvertise)?,

@@ -6,8 +6,8 @@
 //! (`darner_manager::membership`):
 //!
 //! 1. *Versions never go backwards.* A configuration is ignored unless its version is above the current
-//!    one. The exception: the first one after a start may have the version that was read from disk,
-//!    because that file lacks the logins. The manager counts `max(last + 1, unix time in ms)`, so a
+//!    one. The first one after a start may have the same version, because the file on disk lacks the logins.
+//!    So may the first after a change of address, which can put the host in another cluster. The manager counts `max(last + 1, unix time in ms)`, so a
 //!    manager that lost its counter still gets above its earlier versions. [`Directory`] sends its version
 //!    with each request, so a manager whose clock was set back knows where to go on, and a manager without
 //!    data waits until its members had time to register.
@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use url::Url;
 
 use crate::identity::ProcessIdentity;
+use crate::own_address::AdvertisedHost;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 
@@ -136,13 +137,14 @@ impl Directory {
     /// damaged file is only logged: the manager sends another.
     pub fn managed(
         url: &str,
-        host: Host,
+        host: impl Into<AdvertisedHost>,
         data_dir: &Path,
         identity: &ProcessIdentity,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, DirectoryError> {
         let endpoint = manager_endpoint(url, identity.scheme())?;
-        let (stored, known) = StoredConfiguration::open(data_dir, host.role, url)?;
+        let host = host.into();
+        let (stored, known) = StoredConfiguration::open(data_dir, host.configured().role, url)?;
         identity.update_trust(&known.trust);
         let mut directory = Self::publishing(membership(&known, identity.scheme()));
         let lacks = directory.published.borrow().version == 0 || stored.lacks_logins();
@@ -154,7 +156,7 @@ impl Directory {
             host,
             session::KnownConfiguration {
                 configuration: known,
-                read: true,
+                is_provisional: true,
                 published: directory.published.clone(),
                 stored: Arc::new(stored),
                 identity: identity.clone(),
@@ -243,11 +245,14 @@ impl Directory {
     }
 }
 
-/// The configuration that replaces `current` when `new` arrives, if any. `read`: `current` was read
-/// from disk without its logins, so `new` may have the same version. The known schedulers are kept if
-/// `new` names none.
-fn successor(current: &Configuration, mut new: Configuration, read: bool) -> Option<Configuration> {
-    let same_in_full = read && new.version == current.version;
+/// The configuration that replaces `current` when `new` arrives, if any. If `current` is provisional,
+/// `new` may have the same version. The known schedulers are kept if `new` names none.
+fn successor(
+    current: &Configuration,
+    mut new: Configuration,
+    is_provisional: bool,
+) -> Option<Configuration> {
+    let same_in_full = is_provisional && new.version == current.version;
     if new.version <= current.version && !same_in_full {
         return None;
     }

@@ -61,6 +61,8 @@ enum GossipInput {
     Unreachable(Arc<Member>),
     /// The members that another member lists, itself first.
     Introduced(Vec<Arc<Member>>),
+    /// This process has another address.
+    Moved(String),
 }
 
 /// How this process joins the membership.
@@ -170,6 +172,12 @@ impl GossipHandle {
         *problem = why.map(|why| format!("no other member found: {why}"));
     }
 
+    /// Announces another address of this process's pieces listener.
+    pub async fn move_to(&self, address: String) {
+        // The driver stops only with the process.
+        let _ = self.inputs.send(GossipInput::Moved(address)).await;
+    }
+
     async fn introduce(&self, members: Vec<Arc<Member>>) {
         // The driver stops only with the process.
         let _ = self.inputs.send(GossipInput::Introduced(members)).await;
@@ -236,6 +244,7 @@ impl GossipDriver {
                 }
             }
             GossipInput::Unreachable(member) => self.apply(GossipEvent::Unreachable(member), None),
+            GossipInput::Moved(address) => self.apply(GossipEvent::Moved(address), None),
             GossipInput::Introduced(members) => self.apply(GossipEvent::Introduced(members), None),
         }
     }

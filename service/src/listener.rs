@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::extract::Request;
+use axum::middleware::map_request;
 use futures_util::future::BoxFuture;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketType};
@@ -21,6 +23,7 @@ use tonic::service::Routes;
 use tonic::transport::server::{Connected, Server};
 
 use crate::identity::{AcceptedCallers, PeerRole, PeerStream, ProcessIdentity, Protocol};
+use crate::own_address::RequestAuthority;
 use crate::shutdown::ProcessShutdown;
 pub use slots::{ConnectionSlot, SlotInUse, SlotUsage, client_network};
 use slots::{ConnectionSlots, FileBudget};
@@ -182,7 +185,8 @@ impl Listener {
         let connections = self.into_stream(policy, shutdown);
         let shutdown = shutdown.clone();
         let draining = async move { shutdown.draining().await };
-        let router = server.add_routes(routes);
+        let routes = routes.into_axum_router().layer(map_request(keep_authority));
+        let router = server.add_routes(routes.into());
         Box::pin(router.serve_with_incoming_shutdown(connections, draining))
     }
 
@@ -225,6 +229,14 @@ impl Listener {
             });
         }
     }
+}
+
+/// tonic gives a service the extensions of a request, but not its URL.
+async fn keep_authority(mut request: Request) -> Request {
+    if let Some(authority) = request.uri().authority().cloned() {
+        request.extensions_mut().insert(RequestAuthority(authority));
+    }
+    request
 }
 
 impl ListenerConnection {

@@ -18,7 +18,7 @@ use darner_service::gossip::{self, GossipHandle, GossipMetrics};
 use darner_service::health::ProcessHealth;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::own_address;
+use darner_service::own_address::AdvertisedHost;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service_kubernetes::KubernetesService;
@@ -27,23 +27,18 @@ use tokio::sync::broadcast::error::RecvError;
 use super::MirrorStartError;
 use crate::control::figures;
 
-pub(super) async fn host(
+pub(super) fn host(
     settings: &Settings,
     bound: SocketAddr,
     signer: &PieceSigner,
-) -> Result<Host, MirrorStartError> {
-    let address = match &settings.pieces.advertise {
-        Some(advertise) => advertise.clone(),
-        None => own_address::advertised(bound, settings.manager.address.as_deref())
-            .await
-            .ok_or(MirrorStartError::Advertise(bound))?
-            .to_string(),
-    };
+) -> Result<AdvertisedHost, MirrorStartError> {
+    let advertise = settings.pieces.advertise.clone();
+    let address = advertise.unwrap_or_else(|| bound.to_string());
     let mut labels = settings.node.labels.clone();
     if settings.mirror.weight != DEFAULT_WEIGHT {
         labels.insert(WEIGHT_LABEL.to_owned(), settings.mirror.weight.to_string());
     }
-    Ok(Host {
+    Ok(AdvertisedHost::from(Host {
         id: settings.node.id.clone(),
         address: darner_proto::id::parse_address(address)
             .map_err(MirrorStartError::BadAdvertise)?,
@@ -51,13 +46,13 @@ pub(super) async fn host(
         labels,
         signing_key: Some(signer.public()),
         upload_slots: settings.pieces.upload_slots,
-    })
+    }))
 }
 
 /// Finds the schedulers through the manager, or through this node's settings.
 pub(super) async fn directory(
     settings: &Settings,
-    me: &Host,
+    me: &AdvertisedHost,
     identity: &ProcessIdentity,
     shutdown: &ProcessShutdown,
 ) -> Result<Directory, MirrorStartError> {
@@ -76,7 +71,7 @@ pub(super) async fn directory(
 /// Membership in a cluster without servers; `None` if it is not enabled.
 pub(super) fn gossip(
     settings: &Settings,
-    me: &Host,
+    me: &AdvertisedHost,
     identity: &ProcessIdentity,
     metrics: &MetricsRegistry,
     shutdown: &ProcessShutdown,
@@ -87,6 +82,7 @@ pub(super) fn gossip(
     let scheduler = &settings.scheduler;
     let advertised = scheduler.advertise.as_ref();
     let advertised = advertised.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+    let (own, mut me) = (me.clone(), me.current(None));
     let options = gossip::GossipOptions {
         id: me.id.clone(),
         details: MemberDetails {
@@ -99,7 +95,18 @@ pub(super) fn gossip(
         service: KubernetesService::of(&settings.gossip).map(|service| Arc::new(service) as _),
     };
     let metrics = GossipMetrics::new(metrics);
-    Some(GossipHandle::start(options, identity, metrics, shutdown))
+    let gossip = GossipHandle::start(options, identity, metrics, shutdown);
+    let (handle, ending) = (gossip.clone(), shutdown.clone());
+    shutdown.spawn(async move {
+        loop {
+            tokio::select! {
+                () = own.until_moved(&me, None) => me = own.current(None),
+                () = ending.draining() => return,
+            }
+            handle.move_to(me.address.clone()).await;
+        }
+    });
+    Some(gossip)
 }
 
 /// The configured schedulers, and those of mirrors in a cluster without servers.
@@ -137,13 +144,13 @@ pub(super) fn inventory(
     store: &ContentStore,
     offers: &PrivateOffers,
     imports: &KnownImports,
-    me: &Host,
+    me: &AdvertisedHost,
     pieces: PiecesMetrics,
 ) -> InventoryCallbacks {
     let (listed, handle) = (store.clone(), store.clone());
     let (listed_offers, offers) = (offers.clone(), offers.clone());
     let imports = imports.clone();
-    let me = me.id.clone();
+    let me = me.configured().id.clone();
     let of_imports = move || announced_keys(&imports, &me);
     let listed_imports = of_imports.clone();
     InventoryCallbacks {

@@ -99,7 +99,7 @@ impl SwarmHandle {
 
     pub(super) fn is_cut_off(&self, peers: &Peers) -> bool {
         let owners = self.owners.borrow();
-        let others = owners.iter().filter(|owner| owner.id != self.me.id);
+        let others = owners.iter().filter(|owner| owner.id != self.me().id);
         peers.reachability().is_cut_off_from_all(others)
     }
 }

@@ -29,6 +29,7 @@ use darner_proto::scheduler::{
 use darner_proto::timeouts;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
+use darner_service::own_address::AdvertisedHost;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
@@ -84,7 +85,7 @@ pub struct Schedulers {
 /// Handle to the node's part in the swarm. Clones share it.
 #[derive(Debug, Clone)]
 pub struct SwarmHandle {
-    me: Arc<Host>,
+    me: AdvertisedHost,
     inputs: mpsc::Sender<SessionInput>,
     owners: watch::Receiver<Vec<Host>>,
     seed_scope: Arc<Mutex<SeedScope>>,
@@ -107,7 +108,7 @@ impl SwarmHandle {
     /// Connects to the schedulers as `me`. The receiver yields leases for tasks that are not running, each with the
     /// scheduler that granted it.
     pub fn start(
-        me: Host,
+        me: impl Into<AdvertisedHost>,
         schedulers: Schedulers,
         inventory: InventoryCallbacks,
         identity: &ProcessIdentity,
@@ -118,7 +119,7 @@ impl SwarmHandle {
         let seeds = schedulers.named.borrow().seeds.clone();
         let (owners, owners_seen) = watch::channel(seeds);
         let swarm = Self {
-            me: Arc::new(me),
+            me: me.into(),
             inputs,
             owners: owners_seen,
             seed_scope: Arc::default(),
@@ -133,7 +134,7 @@ impl SwarmHandle {
         };
         let driver = SwarmDriver {
             swarm: swarm.clone(),
-            sessions: Sessions::of(&swarm.me.id),
+            sessions: Sessions::of(&swarm.me().id),
             links: HashMap::new(),
             table: SchedulerSelector::new(identity.scheme()),
             owners,
@@ -165,9 +166,9 @@ impl SwarmHandle {
         (!unreachable_urls.is_empty()).then(|| format!("no scheduler can be reached: {all}"))
     }
 
-    /// This node.
+    /// This node. Its address may be a wildcard.
     pub fn me(&self) -> &Host {
-        &self.me
+        self.me.configured()
     }
 
     /// The candidates for owning a repository: the seeds, or without seeds some mirrors. May include this node; empty
@@ -361,7 +362,7 @@ impl SwarmDriver {
             SessionOutput::Connect(scheduler, url) => {
                 let stop = self.shutdown.cancellation().child_token();
                 let me = link::LinkLocalNode {
-                    host: self.swarm.me.as_ref().clone(),
+                    host: self.swarm.me.clone(),
                     sending: self.inventory.sending.clone(),
                     connector: self.connector(&scheduler),
                     epoch: self.epoch,

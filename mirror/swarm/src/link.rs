@@ -6,15 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::id::{Host, HostId};
+use darner_proto::id::HostId;
 use darner_proto::scheduler::{Load, NodeMessage, SchedulerMessage};
 use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
 use darner_service::backoff::Pauses;
 use darner_service::identity::Connector;
+use darner_service::own_address::AdvertisedHost;
 use darner_service::telemetry::with_causes;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -59,7 +60,7 @@ pub(super) struct SchedulerSession {
 
 /// This node, as it is presented to a scheduler.
 pub(super) struct LinkLocalNode {
-    pub(super) host: Host,
+    pub(super) host: AdvertisedHost,
     /// Runs of pieces being sent now, and the bytes of pieces sent so far.
     pub(super) sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
     pub(super) connector: Connector,
@@ -165,6 +166,8 @@ enum SchedulerSessionError {
     Broken(#[source] tonic::Status),
     #[error("its send queue is full")]
     Overrun,
+    #[error("this node has another address now")]
+    Moved,
 }
 
 async fn run_session(
@@ -173,19 +176,23 @@ async fn run_session(
     me: &LinkLocalNode,
     events: &mpsc::Sender<SchedulerLinkEvent>,
 ) -> Result<(), SchedulerSessionError> {
+    let (reported, local_ip) = watch::channel(None);
     let channel = Endpoint::from_shared(url.to_owned())
         .map_err(SchedulerSessionError::Address)?
         .connect_timeout(timeouts::CONNECT)
         .http2_keep_alive_interval(PROBE_INTERVAL)
         .keep_alive_timeout(timeouts::SCHEDULER_PING)
         .tcp_nodelay(true)
-        .connect_with_connector(me.connector.clone())
+        .connect_with_connector(me.connector.clone().reporting_local_ip(reported))
         .await
         .map_err(SchedulerSessionError::Connect)?;
+    let local_ip = *local_ip.borrow();
+    let host = me.host.current(local_ip);
+    let mut moved = std::pin::pin!(me.host.until_moved(&host, local_ip));
     let mut client = SchedulerClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
     let (outgoing, queue) = mpsc::channel(OUTGOING);
     // The queue is new and empty: the first message always fits.
-    let _ = outgoing.try_send(NodeMessage::hello(me.host.clone()));
+    let _ = outgoing.try_send(NodeMessage::hello(host.clone()));
     let messages =
         ReceiverStream::new(queue).map(|message: NodeMessage| wire::NodeMessage::from(&message));
     let reply = client
@@ -212,6 +219,7 @@ async fn run_session(
                 continue;
             }
             () = overrun.cancelled() => return Err(SchedulerSessionError::Overrun),
+            () = &mut moved => return Err(SchedulerSessionError::Moved),
         };
         let Some(message) = message else {
             return Ok(());

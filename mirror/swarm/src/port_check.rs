@@ -56,8 +56,10 @@ impl PortCheck {
             rounds: Arc::default(),
             unreachable_members: Arc::default(),
         };
-        let (rounds, address) = (check.rounds.clone(), swarm.me.address.clone());
-        health.add_check("pieces_port", move || rounds.lock().problem(&address));
+        let (rounds, me) = (check.rounds.clone(), swarm.me.clone());
+        health.add_check("pieces_port", move || {
+            rounds.lock().problem(&me.current(None).address)
+        });
         let outgoing = check.clone();
         health.add_check("peers", move || outgoing.unreachable_nodes());
         let ending = shutdown.clone();
@@ -74,7 +76,7 @@ impl PortCheck {
         let (mut ordered, mut own) = (FuturesUnordered::new(), FuturesUnordered::new());
         let started = Instant::now();
         // Nodes begin at different owners.
-        let mut next_owner: usize = self.swarm.me.id.as_str().bytes().map(usize::from).sum();
+        let mut next_owner: usize = self.swarm.me().id.as_str().bytes().map(usize::from).sum();
         loop {
             let wake_at = started + self.rounds.lock().wake_at();
             tokio::select! {
@@ -102,7 +104,7 @@ impl PortCheck {
 
     fn other_owners(&self) -> Vec<Host> {
         let mut owners = self.swarm.owners();
-        owners.retain(|owner| owner.id != self.swarm.me.id);
+        owners.retain(|owner| owner.id != self.swarm.me().id);
         owners
     }
 

@@ -70,7 +70,7 @@ impl SwarmHandle {
     /// The time of the oldest reply; `None` unless each owner has declined.
     fn declined_at(&self, repository: &Repository) -> Option<Instant> {
         let scope = self.seed_scope.lock();
-        if scope.declined.is_empty() || self.me.role == Role::Seed {
+        if scope.declined.is_empty() || self.me().role == Role::Seed {
             return None;
         }
         let seeds = self.owners();

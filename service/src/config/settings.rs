@@ -191,7 +191,7 @@ settings! {
         /// P2P listener.
         listen: SocketAddr = value(Address, parse::socket).or_with_up("[::]:7421", "127.0.0.1:7421"),
         /// `host:port` that peers connect to. Required with a wildcard address and no manager.
-        /// Default: same as `listen`; for a wildcard, the source address towards the manager.
+        /// Default: same as `listen`; for a wildcard, the local address of the connection to the manager.
         advertise: Option<String> = value(Text, parse::advertised).optional(),
         /// Concurrent piece uploads.
         upload_slots: u32 = number(1..=1024).or(16),

@@ -23,6 +23,7 @@ use super::pulls::{PullsReporter, ReportedPulls};
 use super::stored_configuration::StoredConfiguration;
 use super::{ClusterView, membership, successor};
 use crate::identity::{PeerRole, ProcessIdentity, Protocol, is_refusal};
+use crate::own_address::AdvertisedHost;
 use crate::shutdown::ProcessShutdown;
 
 /// The first pause after a failure. With [`MAX_BACKOFF`] and a jitter of up to as much again, pauses are
@@ -49,8 +50,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct KnownConfiguration {
     pub(super) configuration: Configuration,
-    /// It was read from disk, without passwords.
-    pub(super) read: bool,
+    /// It was read from disk, without passwords, or was sent for an earlier address of this host.
+    pub(super) is_provisional: bool,
     pub(super) published: Arc<watch::Sender<Arc<ClusterView>>>,
     pub(super) stored: Arc<StoredConfiguration>,
     pub(super) identity: ProcessIdentity,
@@ -59,7 +60,7 @@ pub(super) struct KnownConfiguration {
 #[derive(Debug)]
 pub(super) struct ManagerSession {
     client: ManagerClient<Channel>,
-    host: Host,
+    host: AdvertisedHost,
     channel: Channel,
     known: KnownConfiguration,
     links: ManagerLinks,
@@ -82,18 +83,17 @@ pub(super) struct ManagerLinks {
 impl ManagerSession {
     pub(super) fn new(
         endpoint: &Endpoint,
-        host: Host,
+        host: AdvertisedHost,
         known: KnownConfiguration,
         links: &mut ManagerLinks,
     ) -> Self {
+        let connector = known.identity.connector(Protocol::Grpc, PeerRole::MANAGER);
         let channel = endpoint
             .clone()
             .http2_keep_alive_interval(PROBE_INTERVAL)
             .keep_alive_timeout(PROBE_INTERVAL)
             .tcp_nodelay(true)
-            .connect_with_connector_lazy(
-                known.identity.connector(Protocol::Grpc, PeerRole::MANAGER),
-            );
+            .connect_with_connector_lazy(host.follow_connections(connector));
         links.imports = Some(ManagerImports::new(channel.clone()));
         Self {
             client: ManagerClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE),
@@ -108,17 +108,18 @@ impl ManagerSession {
     pub(super) async fn run(self, shutdown: ProcessShutdown) {
         let Self {
             client,
-            host,
+            host: advertised,
             channel,
             mut known,
             links,
         } = self;
-        let mut pulls = PullsReporter::new(&links.pulls, &host, channel.clone());
+        let host = advertised.configured();
+        let mut pulls = PullsReporter::new(&links.pulls, host, channel.clone());
         let running = async {
             tokio::join!(
-                stay_registered(client.clone(), &host, &links),
-                known.follow(client.clone(), &host, &links.following),
-                links.holdings.report(channel, &host),
+                attend(&client, &advertised, &mut known, &links),
+                advertised.follow_interfaces(),
+                links.holdings.report(channel, host),
                 pulls.report(),
             )
         };
@@ -127,7 +128,26 @@ impl ManagerSession {
             _ = running => {}
         }
         pulls.flush().await;
-        deregister(client, &host).await;
+        deregister(client, host).await;
+    }
+}
+
+/// Stays registered and follows the configuration, and begins both again when the host's address changes.
+async fn attend(
+    client: &ManagerClient<Channel>,
+    advertised: &AdvertisedHost,
+    known: &mut KnownConfiguration,
+    links: &ManagerLinks,
+) {
+    loop {
+        let host = advertised.current(None);
+        tokio::select! {
+            // A request opens the connection that shows the address. Its response must not count if that has changed.
+            biased;
+            () = advertised.until_moved(&host, None) => known.is_provisional = true,
+            () = stay_registered(client.clone(), &host, links) => {}
+            () = known.follow(client.clone(), &host, &links.following) => {}
+        }
     }
 }
 
@@ -135,10 +155,14 @@ impl ManagerSession {
 async fn stay_registered(mut client: ManagerClient<Channel>, host: &Host, links: &ManagerLinks) {
     let problem = &links.registration;
     let mut backoff = new_backoff();
+    let mut is_first = true;
     loop {
         match register(&mut client, host).await {
             Ok(interval) => {
                 tracing::info!(host = %host.id, role = %host.role, "registered with the manager");
+                if std::mem::take(&mut is_first) {
+                    tracing::info!(address = host.address, "advertising");
+                }
                 problem.clear();
                 if keep_alive(&mut client, host, interval, links).await {
                     backoff = self::new_backoff();
@@ -297,7 +321,7 @@ impl KnownConfiguration {
 
     async fn offer(&mut self, new: Configuration) {
         let (held, offered) = (self.configuration.version, new.version);
-        let Some(configuration) = successor(&self.configuration, new, self.read) else {
+        let Some(configuration) = successor(&self.configuration, new, self.is_provisional) else {
             if offered < held {
                 tracing::warn!(held, offered, "an older configuration was ignored");
             }
@@ -308,7 +332,7 @@ impl KnownConfiguration {
         self.identity.update_trust(&configuration.trust);
         let published = Arc::new(membership(&configuration, self.identity.scheme()));
         self.configuration = configuration.clone();
-        self.read = false;
+        self.is_provisional = false;
         self.published.send_replace(published);
         self.save(configuration).await;
     }

@@ -118,6 +118,8 @@ pub enum GossipEvent {
         /// still while the machine is suspended.
         unix_ms: u64,
     },
+    /// This process has another address.
+    Moved(String),
     /// This process is shutting down.
     Leave,
 }
@@ -218,6 +220,7 @@ impl SwimMembers {
                 self.epoch = unix_ms.saturating_sub(millis(now));
                 self.tick(now, &mut effects);
             }
+            GossipEvent::Moved(address) => self.move_to(address, &mut effects),
             // After an error, other members just see the departure as a crash.
             GossipEvent::Leave => drop(self.foca.leave_cluster(&mut effects)),
         }
@@ -495,6 +498,16 @@ impl SwimMembers {
                 effects,
             );
         }
+    }
+
+    /// Members accept other details only with a new generation.
+    fn move_to(&mut self, address: String, effects: &mut Effects) {
+        let mut me = Member::clone(&self.me.member);
+        if let Some(details) = &mut me.details {
+            details.address = address;
+        }
+        self.me = GossipNode::new(me);
+        self.supersede_generation(self.me.member.generation, effects);
     }
 
     /// Starts a generation after the one that others believe in.

@@ -3,6 +3,7 @@
 
 use std::future::Future;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use darner_proto::timeouts;
 use http::Uri;
 use http::uri::Authority;
 use hyper_util::rt::TokioIo;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -32,6 +34,7 @@ pub struct Connector {
     /// The only host to accept, if it is known beforehand.
     only: Option<HostId>,
     connect_timeout: Duration,
+    local_ip: Option<watch::Sender<Option<IpAddr>>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +82,7 @@ impl Connector {
             roles,
             only: None,
             connect_timeout: timeouts::CONNECT,
+            local_ip: None,
         }
     }
 
@@ -94,6 +98,14 @@ impl Connector {
     pub fn waiting(self, connect_timeout: Duration) -> Self {
         Self {
             connect_timeout,
+            ..self
+        }
+    }
+
+    /// Sets `local_ip` to the local end of each new connection, before anything is sent on it.
+    pub fn reporting_local_ip(self, local_ip: watch::Sender<Option<IpAddr>>) -> Self {
+        Self {
+            local_ip: Some(local_ip),
             ..self
         }
     }
@@ -123,6 +135,9 @@ impl Connector {
             io::ErrorKind::TimedOut => ConnectError::Timeout,
             _ => ConnectError::Tcp(error),
         })?;
+        if let Some(local_ip) = &self.local_ip {
+            local_ip.send_replace(tcp.local_addr().ok().map(|it| it.ip().to_canonical()));
+        }
         if let Err(error) = tcp.set_nodelay(true) {
             tracing::debug!(%error, "small messages may be late on a connection");
         }

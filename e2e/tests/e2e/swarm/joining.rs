@@ -1,12 +1,12 @@
-//! The first minutes with two hosts, each a network namespace with the default ports: `darner up`, a login, `darner join`.
+//! Hosts that are network namespaces with the default ports: `darner up`, a login, `darner join`, and their addresses.
 
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::cluster::node;
-use darner_e2e::commands::operator::{PASSWORD, run_darner};
+use darner_e2e::cluster::{member_settings, node, wait_for_nodes};
+use darner_e2e::commands::operator::{self, PASSWORD, run_darner};
 use darner_e2e::commands::preheating;
-use darner_e2e::darner::{self, TestSettings};
+use darner_e2e::darner::{self, Darner, TestSettings};
 use darner_e2e::network::netns;
 use darner_e2e::process::{self, TestProcess};
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
@@ -157,4 +157,99 @@ async fn on_the_first_host(scene: &Scene, second: u32) -> Result<()> {
     );
     process::run(shell(second, &leave)?).await?;
     prints(scene, "status", 0, &["ok 1/1"]).await
+}
+
+#[test]
+#[ignore = "./test extended: needs root"]
+fn hosts_share_in_two_networks_whose_addresses_come_late_and_change() {
+    scene::run("addresses", async |scene| {
+        let hosts = [
+            host(scene, "host-1").await?,
+            host(scene, "host-2").await?,
+            host(scene, "host-3").await?,
+        ];
+        let [first, second, third] = hosts.each_ref().map(TestProcess::id);
+        for (wire, other) in [("four", second), ("six", third)] {
+            let cable = format!(
+                "ip link add {wire} type veth peer name wire netns {other}; ip link set {wire} up"
+            );
+            process::run(shell(first, &cable)?).await?;
+            process::run(shell(other, "ip link set wire up")?).await?;
+        }
+        netns::within(first, async || {
+            with_late_addresses(scene, [first, second, third]).await
+        })
+    });
+}
+
+async fn with_late_addresses(scene: &Scene, [first, second, third]: [u32; 3]) -> Result<()> {
+    // It listens on loopback, so the other hosts can get an image only from the first.
+    let upstream = TestUpstream::start(scene).await?;
+    let settings = |name| anyhow::Ok(node(scene, name)?.upstream(NAME, &upstream.url()));
+    let mut listening = settings("first")?;
+    for (section, port) in [("pieces", 7421), ("scheduler", 7422), ("manager", 7423)] {
+        listening = listening.set(&format!("{section}.listen"), format!("[::]:{port}"));
+    }
+    let up = Darner::start(scene, "first", "up", &listening).await?;
+    operator::set_up(scene, &up)?;
+    for (host, address) in [
+        (first, "10.9.0.1/24 dev four"),
+        (second, "10.9.0.2/24 dev wire"),
+        (first, "fd00:9::1/64 dev six nodad"),
+        (third, "fd00:9::3/64 dev wire nodad"),
+    ] {
+        process::run(shell(host, &format!("ip address add {address}"))?).await?;
+    }
+    let command = "token join create --print-join-command";
+    prints(scene, command, 0, &["darner join https://10.9.0.1:7423"]).await?;
+
+    let (program, mut mirrors) = (machine::darner()?.display().to_string(), Vec::new());
+    for (host, name, manager) in [
+        (second, "second", "10.9.0.1"),
+        (third, "third", "[fd00:9::1]"),
+    ] {
+        let joined = member_settings(scene, &up, settings(name)?, "mirror")?
+            .set("manager.address", format!("https://{manager}:7423"));
+        let mut command = netns::enter(host)?;
+        command.arg(&program);
+        mirrors.push(Darner::start_by(scene, name, "mirror", &joined, command).await?);
+    }
+    wait_for_nodes(&up, 3).await?;
+    let image = preheating::name(&upstream.images.small);
+    for host in [third, second] {
+        let pull = format!(
+            "'{program}' pull {image} -o '{}'",
+            scene.path(host.to_string()).display()
+        );
+        process::run(shell(host, &pull)?).await?;
+    }
+    let addresses = ["10.9.0.1:7421", "10.9.0.2:7421", "[fd00:9::3]:7421"];
+    prints(scene, "nodes", 0, &addresses).await?;
+
+    // The new address belongs to another cluster, whose rules the node must get.
+    for command in [
+        "cluster set moved --network 10.9.0.128/25",
+        &format!("cluster block moved {image}"),
+    ] {
+        prints(scene, command, 0, &[]).await?;
+    }
+    let renew = "ip address flush dev wire; ip address add 10.9.0.200/24 dev wire";
+    process::run(shell(second, renew)?).await?;
+    prints(
+        scene,
+        "nodes",
+        0,
+        &["second mirror up moved 10.9.0.200:7421"],
+    )
+    .await?;
+    let pull = format!(
+        "'{program}' pull {image} -o '{}' 2>&1",
+        scene.path("again").display()
+    );
+    let is_blocked = format!("{pull} | grep -q blocked");
+    wait::until("the rules of the other cluster", async || {
+        process::run(shell(second, &is_blocked).ok()?).await.ok()
+    })
+    .await?;
+    Ok(())
 }

@@ -38,6 +38,16 @@ fn a_joining_member_is_known_to_all_within_three_seconds() {
     }
 }
 
+#[test]
+fn all_members_learn_the_new_address_of_a_member() {
+    let mut network = Network::settled(1, 8);
+    network.apply(1, GossipEvent::Moved("10.7.7.7:7421".to_owned()));
+    let moved = network.record(1);
+    assert_eq!(moved.host().unwrap().address, "10.7.7.7:7421");
+    network.run(Duration::from_secs(5));
+    assert!((0..8).all(|name| network.knows(name, &moved)) && converged(&network));
+}
+
 /// How many random seeds to try: large clusters take long.
 fn seeds(members: u32) -> u64 {
     if members < 50 { 5 } else { 2 }

@@ -357,7 +357,7 @@ impl Network {
         self.carry_out(to, GossipEvent::Packet { from, packet }, asker);
     }
 
-    fn apply(&mut self, name: u32, event: GossipEvent) {
+    pub(super) fn apply(&mut self, name: u32, event: GossipEvent) {
         self.carry_out(name, event, None);
     }
 
