@@ -602,7 +602,7 @@ pub(super) fn seal_key(item: &SettingItem) -> Result<Secret, String> {
 /// A file with keys of a relay, which is read again while the process runs.
 pub(super) fn relay_keys(item: &SettingItem) -> Result<PathBuf, String> {
     let path = path(item)?;
-    match crate::identity::relay::key_file::parse(secret(item)?.reveal()) {
+    match crate::identity::relay::key_file::parse(&readable(&path)?) {
         Ok(_) => Ok(path),
         Err(why) => Err(format!("is a file that {why}")),
     }

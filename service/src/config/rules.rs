@@ -9,7 +9,9 @@ use super::read::SettingsReader;
 use super::upstreams::authorities_in;
 use crate::identity::certificate_of;
 use crate::identity::token::JoinToken;
+use crate::secret::Secret;
 use crate::settings::{IdentitySettings, Settings};
+use crate::text_file::TextFileError;
 
 const INSECURE: &str = "identity.insecure";
 const TOKEN: &str = "identity.token_file";
@@ -47,6 +49,11 @@ fn one_end_of_a_relay(settings: &Settings, reader: &SettingsReader) {
         (Some(_), _, None) | (_, Some(_), None) if !reader.is_bad("relay.key_file") => (
             "relay.key_file",
             "must be set: make a key with `openssl rand -hex 32`, and give it to the relay and its site",
+        ),
+        // A relay's file is empty once all its sites are revoked.
+        (_, Some(_), Some(file)) if matches!(Secret::read(file), Err(TextFileError::Empty)) => (
+            "relay.key_file",
+            "is empty: copy this site's key from the relay's file",
         ),
         _ => return,
     };

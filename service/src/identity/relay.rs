@@ -124,7 +124,7 @@ impl RelayKeys {
 
     async fn handshake(&self, tcp: TcpStream) -> io::Result<PeerStream> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(tcp)).await?;
-        let key = self.named_or_first(start.client_hello().alpn().and_then(Iterator::last))?;
+        let key = self.named_or_first(start.client_hello().alpn().and_then(Iterator::last));
         let (certificate, verifier) = self.credentials(&key, Role::Seed)?;
         let mut config = ServerConfig::builder_with_provider(verifier.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -162,7 +162,7 @@ impl RelayKeys {
         &self,
         stream: S,
     ) -> io::Result<(client::TlsStream<S>, TlsSessionId)> {
-        let key = self.named_or_first(None)?;
+        let key = self.named_or_first(None);
         let (certificate, verifier) = self.credentials(&key, Role::Mirror)?;
         let mut config = ClientConfig::builder_with_provider(verifier.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -183,16 +183,13 @@ impl RelayKeys {
         Ok((tls, TlsSessionId(session.map_err(io::Error::other)?)))
     }
 
-    fn named_or_first(&self, id: Option<&[u8]>) -> io::Result<RelayKey> {
+    /// To a site, a closed connection looks like a cut link, for which it waits. So an end without keys shows the
+    /// certificate of a random one, and the site falls back at once.
+    fn named_or_first(&self, id: Option<&[u8]>) -> RelayKey {
         let keys = &self.loaded.read().keys;
-        let key = keys
-            .iter()
-            .find(|it| Some(it.0.id.as_bytes()) == id)
-            .or(keys.first());
-        Ok(key
-            .ok_or_else(|| io::Error::other("[relay] key_file has no key"))?
-            .0
-            .clone())
+        let named = keys.iter().find(|it| Some(it.0.id.as_bytes()) == id);
+        let key = named.or(keys.first());
+        key.map_or_else(RelayKey::random, |it| it.0.clone())
     }
 
     fn credentials(

@@ -696,3 +696,19 @@ fn cloud_identity_and_open_repositories_need_a_named_registry() {
         );
     }
 }
+
+#[test]
+fn only_a_relay_may_have_an_empty_key_file() {
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    let with = |end| {
+        given("")
+            .set(&format!("relay.key_file={}", keys.path().display()))
+            .set(end)
+    };
+    with("relay.listen=127.0.0.1:7427").load(ProcessCommand::Up);
+    with("relay.address=relay.test:7427").refused(
+        ProcessCommand::Up,
+        "--set relay.key_file",
+        "is empty",
+    );
+}

@@ -1,6 +1,6 @@
 //! The text of `[relay] key_file`: on each line a key, and perhaps the name of its site. `#` begins a comment. Pure.
 //!
-//! While the file has a wrong line or is empty, the earlier keys stay in use. Only a wrong line is reported.
+//! While the file has a wrong line, the earlier keys stay in use. A file without keys revokes all sites.
 
 use std::collections::HashSet;
 
@@ -17,6 +17,17 @@ pub(crate) struct RelayKey {
     /// Sent in plain text.
     pub(super) id: String,
     pub(super) site: Option<HostId>,
+}
+
+impl RelayKey {
+    /// A key that no other host has.
+    pub(super) fn random() -> Self {
+        Self {
+            secret: Secret::new(format!("relay {:x?}", rand::random::<[u8; 32]>())),
+            id: "darner-none".to_owned(),
+            site: None,
+        }
+    }
 }
 
 /// The error follows the file's name in a sentence, and quotes nothing.

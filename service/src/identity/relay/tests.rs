@@ -71,14 +71,17 @@ async fn a_site_is_shut_out_alone_and_cannot_pose_as_the_relay() {
     assert!(relay.0.problem().unwrap().contains("line 1"));
     assert_eq!(ship.connect_to(&relay).await.unwrap().0, "ship");
     relay.write(&[]);
-    assert!(relay.0.problem().is_none() && ship.connect_to(&relay).await.is_err());
+    assert!(relay.0.problem().is_none());
+    assert!(is_other_key(&ship.connect_to(&relay).await.unwrap_err()));
+    ship.write(&[]);
+    assert!(is_other_key(&ship.connect_to(&relay).await.unwrap_err()));
 }
 
 #[tokio::test]
 async fn a_certificate_counts_for_its_key_alone_at_any_time() {
     let credentials = |key| {
         let end = End::with(&[key]);
-        let key = end.0.named_or_first(None).unwrap();
+        let key = end.0.named_or_first(None);
         let issuer = ClusterKey::new(key.secret.clone(), Role::Mirror.into(), end.0.me.clone());
         (
             issuer.lasting_certificate().unwrap().1,
