@@ -139,6 +139,7 @@ impl RemoteView {
             deadline,
             remote: true,
             is_heard: false,
+            arrived: None,
         })
     }
 }
@@ -151,6 +152,8 @@ struct TrackedMember {
     remote: bool,
     /// It has reported to this process.
     is_heard: bool,
+    /// When it last registered with this process, or was restored at its start.
+    arrived: Option<Duration>,
 }
 
 /// What this process knows about the versions that members hold.
@@ -179,6 +182,7 @@ impl MembershipState {
                 deadline: ends,
                 remote,
                 is_heard: false,
+                arrived: Some(now.up),
             };
             members.entry(role).or_default().insert(id, member);
         }
@@ -358,6 +362,7 @@ impl MembershipState {
             deadline,
             remote: false,
             is_heard: true,
+            arrived: Some(now.up),
         };
         if NODE_ROLES.contains(&role) {
             self.roster.forget(&id);
@@ -455,6 +460,7 @@ impl MembershipState {
                         deadline,
                         remote: true,
                         is_heard: false,
+                        arrived: None,
                     };
                     of_role.insert(key.id.clone(), member);
                 }

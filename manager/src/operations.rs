@@ -62,6 +62,8 @@ use live::EventStreams;
 
 /// Timeout until the response begins. The database's timeouts are shorter.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an operation waits for nodes. It leaves time for the response.
+const MAX_WAIT: Duration = RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(3));
 
 /// The state of all operations.
 #[derive(Debug, Clone)]

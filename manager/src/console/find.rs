@@ -63,7 +63,7 @@ async fn page(api: &Api, visit: &PageVisit, wanted: &str) -> Result<ConsolePage,
         return Ok(page);
     }
     let named = named_rows(api, visit, wanted).await?;
-    let images = matching_images(api, visit, wanted).await?;
+    let images = matching_images(api, visit, wanted)?;
     let running = matching_tasks(api, visit, wanted).await?;
     let pulled = pulls::latest(api, visit, Some(wanted), RESULTS).await?;
     page.title = format!("Search for {}", pulls::short_name(wanted));
@@ -151,7 +151,7 @@ async fn named_rows(
 }
 
 /// By digest and by name, since digits may be a tag too.
-async fn matching_images(
+fn matching_images(
     api: &Api,
     visit: &PageVisit,
     wanted: &str,
@@ -166,11 +166,7 @@ async fn matching_images(
             name,
             ..ImageQuery::default()
         };
-        found.extend(
-            operations::images::list(api, visit.authorized()?, query)
-                .await?
-                .items,
-        );
+        found.extend(operations::images::list_reported(api, visit.authorized()?, query)?.items);
     }
     found.sort_by(|a, b| (&a.repository, &a.digest).cmp(&(&b.repository, &b.digest)));
     found.dedup_by(|a, b| a.repository == b.repository && a.digest == b.digest);

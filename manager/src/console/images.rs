@@ -6,6 +6,7 @@ use darner_api::images::{
     ImageHolder, ImageName, ImageQuery, ImageSummary, RolloutQuery, ShownImage,
 };
 use darner_api::page::List;
+use darner_api::pulls::views::count_text;
 use darner_proto::hub::Revision;
 use maud::{Markup, html};
 
@@ -41,7 +42,7 @@ pub(super) async fn list(
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async {
-                let list = operations::images::list(&api, visit.authorized()?, query).await?;
+                let list = operations::images::list_reported(&api, visit.authorized()?, query)?;
                 Ok(List {
                     items: list.items,
                     next: list.next,
@@ -49,6 +50,7 @@ pub(super) async fn list(
             };
             let images = listing.load(SORTS, read).await?;
             let left_off = api.images.with_state(|catalog| catalog.left_off());
+            let unreported = operations::images::unreported(&api).len();
             Ok(ConsolePage {
                 title: "Images".to_owned(),
                 actions: html! {
@@ -57,7 +59,7 @@ pub(super) async fn list(
                     @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) }
                 },
                 filters: listing.filters(FILTERS),
-                main: image_table(&images, left_off, &listing),
+                main: image_table(&images, left_off, unreported, &listing),
                 ..ConsolePage::default()
             })
         })
@@ -67,6 +69,7 @@ pub(super) async fn list(
 fn image_table(
     images: &List<ImageSummary>,
     left_off: u64,
+    unreported: usize,
     listing: &ListQuery<ImageQuery>,
 ) -> Markup {
     let columns = [
@@ -77,12 +80,17 @@ fn image_table(
         ConsoleColumn::Number("Complete on"),
         ConsoleColumn::Text("Digest"),
     ];
-    let empty = if listing.is_filtered() {
+    let empty = if unreported > 0 {
+        html! { "No image has been reported so far." }
+    } else if listing.is_filtered() {
         html! { "No image matches these filters. " a href="/images" { "Show all" } }
     } else {
         html! { "No node holds an image yet. Pull one through a mirror, or " a href="/new/job" { "preheat one" } "." }
     };
     html! {
+        @if unreported > 0 {
+            p { "The list is not complete yet: it lacks the reports of " (count_text(unreported as u64, "node")) "." }
+        }
         @if left_off > 0 {
             p { (left_off) " images are not listed: nodes report only those that they used last." }
         }

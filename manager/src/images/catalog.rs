@@ -10,7 +10,7 @@ use std::sync::Arc;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, HoldingsReply, HoldingsReport, ImageFacts, ImageKey,
-    MAX_FACTS, MAX_IMAGES, RuntimeImages,
+    MAX_FACTS, MAX_HELD, MAX_IMAGES, RuntimeImages,
 };
 use darner_proto::name::{Repository, Tag};
 
@@ -46,6 +46,8 @@ pub struct Catalog {
 pub(super) struct CatalogNode {
     pub(super) key: MemberKey,
     sequence: u64,
+    /// The node has sent the last part of its first list, which is the first part that is not full.
+    pub(super) is_listed: bool,
     pub(super) images: BTreeSet<ImageId>,
     pub(super) left_off: u32,
     runtime: RuntimeImages,
@@ -85,6 +87,7 @@ impl Catalog {
         let id = self.node(key);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.sequence = report.sequence;
+            node.is_listed |= report.held.len() < MAX_HELD;
             node.left_off = report.omitted;
             if let Some(runtime) = report.runtime {
                 node.runtime = runtime;
@@ -112,6 +115,12 @@ impl Catalog {
         let id = self.node_ids.get(key);
         let node = id.and_then(|id| self.nodes.get(id));
         node.map_or(0, |node| node.sequence)
+    }
+
+    /// Whether a node has listed all its images, and the contents of each are known.
+    pub fn knows_all_of(&self, key: &MemberKey) -> bool {
+        let id = self.node_ids.get(key);
+        self.has_report_of(key) && id.is_some_and(|id| self.unknown(*id).is_empty())
     }
 
     /// The images of a node's containerd, private ones included.
@@ -165,6 +174,7 @@ impl Catalog {
         let node = CatalogNode {
             key: key.clone(),
             sequence: 0,
+            is_listed: false,
             images: BTreeSet::new(),
             left_off: 0,
             runtime: RuntimeImages::default(),

@@ -307,7 +307,8 @@ impl Catalog {
 
     /// Whether the node reports its images to this manager.
     pub fn has_report_of(&self, node: &MemberKey) -> bool {
-        self.node_ids.contains_key(node)
+        let node = self.node_ids.get(node).and_then(|id| self.nodes.get(id));
+        node.is_some_and(|node| node.is_listed)
     }
 
     /// For each blob, the name of a public image that has it. One that some nodes hold only in part goes first.

@@ -59,6 +59,24 @@ fn ids(hosts: &[Host]) -> Vec<&str> {
 }
 
 #[test]
+fn a_restored_node_is_new_until_it_has_had_time_to_report() {
+    let hosts = ["back", "gone"].map(|id| host(id, Role::Mirror));
+    for is_shared in [false, true] {
+        let mut members =
+            MembershipState::new(stored(1, &hosts), is_shared, Timing::default(), at(0.0));
+        let mut new = Vec::new();
+        members.apply(at(0.0), MembershipEvent::Register(hosts[0].clone()));
+        for second in 1..=60 {
+            let now = at(second.into());
+            members.apply(now, MembershipEvent::KeepAlive(key("back", Role::Mirror)));
+            members.apply(now, MembershipEvent::Tick);
+            new.push(members.new_nodes().len());
+        }
+        assert_eq!([new[8], new[9], new[58], new[59]], [2, 1, 1, 0]);
+    }
+}
+
+#[test]
 fn a_change_is_published_once_with_the_clock_as_version() {
     let mut members = started(MembershipSnapshot::default());
     let seed = host("seed", Role::Seed);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use darner_api::members::NodePresence;
 use darner_proto::id::Host;
@@ -12,6 +13,8 @@ use super::{MemberKey, MembershipState, NODE_ROLES};
 
 /// How many nodes in each state a summary names.
 const MAX_NAMED: usize = 3;
+/// The time that a node gets to scan its store and report its images after it has registered.
+const FIRST_REPORT_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UnheardCause {
@@ -40,6 +43,22 @@ impl MembershipState {
         let roles = NODE_ROLES.iter().filter_map(|role| self.members.get(role));
         let remote = roles.flat_map(BTreeMap::values).filter(|it| it.remote);
         remote.map(|it| MemberKey::of(&it.record.host)).collect()
+    }
+
+    /// The nodes that have arrived so recently that their first reports may be outstanding. With a shared database, a
+    /// restored node counts as another manager's until it registers here, which it does soon or not at all.
+    pub fn new_nodes(&self) -> Vec<MemberKey> {
+        let roles = NODE_ROLES.iter().filter_map(|role| self.members.get(role));
+        let new = roles.flat_map(BTreeMap::values).filter(|it| {
+            let time = if it.remote {
+                self.timing.report
+            } else {
+                FIRST_REPORT_TIME
+            };
+            it.arrived
+                .is_some_and(|arrived| self.ticked < arrived + time)
+        });
+        new.map(|it| MemberKey::of(&it.record.host)).collect()
     }
 
     /// All mirrors and seeds that the cluster should have.

@@ -2,6 +2,11 @@
 //!
 //! Viewers see only public images. Private ones, from repositories that need a login, are shown to
 //! operators and administrators; for others they do not exist.
+//!
+//! After a restart of the manager or of a node, the catalog lacks that node's images for some seconds. A script would take
+//! that for the truth, so a request waits for the reports, and fails with 503 if they do not come.
+
+use std::time::Duration;
 
 use darner_api::images::{ImageBlob, ImageHolder, ImageName, ImageQuery, ImageSummary, ShownImage};
 use darner_api::page::List;
@@ -9,20 +14,24 @@ use darner_api::users::UserRole;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
-use super::Api;
 use super::page::Page;
 use super::problem::Problem;
 use super::roles::Viewer;
+use super::{Api, MAX_WAIT};
 use crate::images::catalog::Catalog;
 use crate::images::{
     CatalogHolderView, CatalogImageView, DigestPrefix, ImageCursor, ImageFilter, ImageRow,
     Visibility,
 };
+use crate::membership::MemberKey;
+use crate::membership::unheard::summarise;
 use crate::users::credentials::ApiCaller;
 
 /// Maximum length of a name to filter by.
 const MAX_NAME: usize = 512;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A list of images.
 #[derive(Debug, Clone, Serialize)]
@@ -38,10 +47,49 @@ pub(crate) struct ImageList {
     pub(crate) left_off: u64,
 }
 
+/// The nodes whose first lists of images are due, sorted.
+pub(crate) fn unreported(api: &Api) -> Vec<MemberKey> {
+    let mut nodes = api.members.with_state(|it| it.new_nodes());
+    api.images
+        .with_state(|catalog| nodes.retain(|it| !catalog.knows_all_of(it)));
+    nodes
+}
+
+/// In a large cluster some node is always new, so nodes that arrive meanwhile do not prolong the wait.
+pub(crate) async fn wait_for_reports(api: &Api) -> Result<(), Problem> {
+    let deadline = Instant::now() + MAX_WAIT;
+    let mut awaited = unreported(api);
+    while let Some(nodes) = summarise(awaited.iter().map(|it| ("outstanding", it.id.as_str()))) {
+        if Instant::now() >= deadline {
+            return Err(Problem::unavailable(format!(
+                "the list of images is not complete yet, because nodes are still sending their reports after a restart: {nodes}; try again shortly"
+            )));
+        }
+        sleep(POLL_INTERVAL).await;
+        let still = unreported(api);
+        awaited.retain(|it| still.binary_search(it).is_ok());
+    }
+    Ok(())
+}
+
 /// Images that nodes hold
+///
+/// After a restart, the first page waits until the nodes have reported their images, or fails with 503.
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images", tag = "images", params(ImageQuery),
     responses((status = 200, body = ImageList))))]
 pub(crate) async fn list(
+    api: &Api,
+    caller: Viewer,
+    query: ImageQuery,
+) -> Result<ImageList, Problem> {
+    if parse_query(query.clone())?.0.after.is_none() {
+        wait_for_reports(api).await?;
+    }
+    list_reported(api, caller, query)
+}
+
+/// The images that nodes have reported so far.
+pub(crate) fn list_reported(
     api: &Api,
     caller: Viewer,
     query: ImageQuery,
@@ -83,6 +131,7 @@ pub(crate) async fn show(api: &Api, caller: Viewer, digest: String) -> Result<Sh
     let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let visibility = visibility_of(&caller);
+    wait_for_reports(api).await?;
     let image = api
         .images
         .with_state(|catalog| find(catalog, visibility, &wanted));
@@ -102,6 +151,7 @@ pub(crate) async fn nodes(
     let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let (limit, visibility) = (page.limit()?, visibility_of(&caller));
+    wait_for_reports(api).await?;
     let found = api.images.with_state(|catalog| {
         let image = find(catalog, visibility, &wanted)?;
         let holders = catalog.holders(visibility, &image.digest);

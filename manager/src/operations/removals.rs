@@ -8,7 +8,7 @@ use darner_proto::id::TaskId;
 use darner_proto::imports::{ImportSelector, some_names};
 
 use super::Api;
-use super::images::visibility_of;
+use super::images::{visibility_of, wait_for_reports};
 use super::live::LiveState;
 use super::page::Page;
 use super::problem::Problem;
@@ -38,12 +38,17 @@ pub(crate) async fn remove(
     let absent = || Problem::no_such("image", &digest);
     let key: Digest = digest.parse().map_err(|_| absent())?;
     let visibility = visibility_of(&caller);
-    let image = api.images.with_state(|catalog| {
-        // For images with several platforms, clients show the digest of the index.
-        let listed = || catalog.of_index(visibility, &key).into_iter().next();
-        catalog.image(visibility, &key).or_else(listed)
-    });
-    let name = name(&image.ok_or_else(absent)?);
+    let find = || {
+        api.images.with_state(|catalog| {
+            // For images with several platforms, clients show the digest of the index.
+            let listed = || catalog.of_index(visibility, &key).into_iter().next();
+            catalog.image(visibility, &key).or_else(listed)
+        })
+    };
+    if find().is_none() {
+        wait_for_reports(api).await?;
+    }
+    let name = name(&find().ok_or_else(absent)?);
     // The caller may mean a cached image with the same digest, and an import cannot be fetched again.
     let imported = some_names(
         api.imports

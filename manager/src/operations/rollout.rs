@@ -17,7 +17,7 @@ use darner_service::clock::now_ms;
 use tokio::time::{Instant, sleep};
 
 use super::Api;
-use super::RESPONSE_TIMEOUT;
+use super::MAX_WAIT;
 use super::images::visibility_of;
 use super::members;
 use super::problem::Problem;
@@ -27,8 +27,6 @@ use crate::images::rollout::{RolloutTarget, parse_name};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::users::credentials::ApiCaller;
 
-/// Leaves time for the last answer.
-const MAX_WAIT: Duration = RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(3));
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag resolves to

@@ -178,6 +178,8 @@ struct HoldingsReporter {
     sequence: u64,
     /// Whether the manager has received anything since the last [`Self::forget`].
     has_started: bool,
+    /// The last report was as long as one can be. The manager knows the end of a list by a shorter one.
+    is_list_open: bool,
     reported: BTreeMap<ImageKey, Arc<HeldImage>>,
     left_off: u32,
     runtime: RuntimeImages,
@@ -224,7 +226,7 @@ impl HoldingsReporter {
             && report.facts.is_empty()
             && report.runtime.is_none()
             && report.omitted == self.left_off;
-        (report.is_full_report || !is_unchanged).then_some(report)
+        (report.is_full_report || self.is_list_open || !is_unchanged).then_some(report)
     }
 
     /// Notes that the manager received `report`.
@@ -235,6 +237,7 @@ impl HoldingsReporter {
             return;
         }
         self.has_started = true;
+        self.is_list_open = report.held.len() == MAX_HELD;
         self.left_off = report.omitted;
         if let Some(runtime) = report.runtime {
             self.reported_runtime = runtime;

@@ -3,6 +3,7 @@
 use super::*;
 use crate::images::tests::{digest, facts, full_report, held, node};
 use crate::membership::{MemberRecord, RemoteMembers};
+use darner_proto::holdings::{HoldingsReport, MAX_HELD};
 
 /// Two nodes: one holds all public images and a private one, the other two thirds of the public
 /// ones.
@@ -83,6 +84,54 @@ async fn images_are_shown_with_layers_and_holders() {
     });
     assert_eq!(second["items"], json!([expected]));
     assert_eq!(second["next"], Value::Null);
+}
+
+#[tokio::test]
+async fn requests_wait_for_the_whole_report_of_a_node_that_has_just_registered() {
+    let fixture = ApiFixture::with(&[("m-1", MemberRole::Mirror)]).await;
+    let names = Vec::from_iter((0..MAX_HELD).map(|it| format!("image-{it}")));
+    let first = names.iter().map(|it| held(it, "a/first", false, &[]));
+    let first = full_report(first.collect(), names.iter().map(|it| facts(it)).collect());
+    fixture.api.images.report(&node("m-1"), first);
+    let image = format!("/api/v1/images/{}", digest("last"));
+    let send = async |method, uri: &str| {
+        let response = fixture.request_as(UserRole::Operator, method, uri, Value::Null);
+        response.await
+    };
+    let report_the_rest = async {
+        for (sequence, held, facts) in [
+            (2, vec![held("last", "a/last", false, &[])], Vec::new()),
+            (3, Vec::new(), vec![facts("last")]),
+        ] {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            let report = HoldingsReport {
+                sequence,
+                held,
+                facts,
+                ..HoldingsReport::default()
+            };
+            fixture.api.images.report(&node("m-1"), report);
+        }
+    };
+    let ((_, list), (_, shown), (removal, _), ()) = tokio::join!(
+        send("GET", "/api/v1/images?name=a/last"),
+        send("GET", &image),
+        send("DELETE", &image),
+        report_the_rest
+    );
+    assert_eq!(list["items"][0]["size_bytes"], 600, "{list}");
+    assert_eq!(shown["nodes"], 1, "{shown}");
+    assert_eq!(removal.status(), StatusCode::ACCEPTED);
+}
+
+#[tokio::test]
+async fn a_report_that_does_not_come_is_an_error_that_names_the_node() {
+    let fixture = ApiFixture::with(&[("m-1", MemberRole::Mirror)]).await;
+    tokio::time::pause();
+    let waited = crate::operations::images::wait_for_reports(&fixture.api).await;
+    let problem = waited.unwrap_err();
+    assert_eq!(problem.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert!(problem.detail().contains("(m-1)"), "{problem:?}");
 }
 
 #[tokio::test]

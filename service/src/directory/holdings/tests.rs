@@ -154,3 +154,17 @@ fn a_manager_that_lost_reports_gets_a_full_report() {
         (true, 3)
     );
 }
+
+#[test]
+fn a_list_that_fills_its_last_part_ends_with_an_empty_one() {
+    let all = snapshot(0..u32::try_from(MAX_HELD).unwrap());
+    let reports = report_all(
+        &mut HoldingsReporter::default(),
+        &all,
+        &HoldingsReply::default(),
+    );
+    assert_eq!(
+        Vec::from_iter(reports.iter().map(|it| it.held.len())),
+        [MAX_HELD, 0]
+    );
+}
