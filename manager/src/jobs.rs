@@ -254,9 +254,18 @@ impl Jobs {
         }
     }
 
-    fn job(&self, job_request: &JobRequest, by: &str) -> Result<Job, JobError> {
+    /// # Errors
+    /// A job for this request would be too large with the nodes that the cluster has now.
+    pub fn check_size(&self, job_request: &JobRequest) -> Result<(), JobError> {
         let count = job_request.images.len() + job_request.files.len();
         check_limit("images and files", count, MAX_IMAGES)?;
+        let nodes = self.nodes(&job_request.to).len();
+        check_limit("images and files on nodes", nodes * count, MAX_ITEMS)
+    }
+
+    fn job(&self, job_request: &JobRequest, by: &str) -> Result<Job, JobError> {
+        let count = job_request.images.len() + job_request.files.len();
+        self.check_size(job_request)?;
         job_request.limits.check()?;
         check_limit(
             "jobs under way",
@@ -272,7 +281,6 @@ impl Jobs {
         if nodes.is_empty() || count == 0 {
             return Err(JobError::NoTargets);
         }
-        check_limit("images and files on nodes", nodes.len() * count, MAX_ITEMS)?;
         let created_ms = now_ms();
         let of_image = |image| {
             let nodes = nodes.iter();

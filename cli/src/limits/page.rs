@@ -61,7 +61,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("redirects of a file's server", count(mirror::files::MAX_REDIRECTS), "the download fails"),
         ("headers of a registry's response", count(mirror::upstream::MAX_HEADERS), "503, or 404 for a blob; the log has the limit"),
         ("size of a token service's response", size(mirror::upstream::MAX_REPLY), "the same"),
-        ("images and files of a job or pin", count(manager::jobs::MAX_IMAGES), "the manager refuses it"),
+        ("images and files of a job, pin or schedule", count(manager::jobs::MAX_IMAGES), "the manager refuses it"),
         ("pins", count(preheat::MAX_PINS), "the same; half are for its settings, half for the API"),
         ("imported images", count(imports::MAX_IMAGES), "`darner import` refuses further ones"),
         ("manifests and blobs of an imported image", count(imports::MAX_IMAGE_CONTENTS), "the same"),

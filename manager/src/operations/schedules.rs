@@ -48,7 +48,7 @@ pub(crate) async fn create(
     caller: Operator,
     new: NewSchedule,
 ) -> Result<Schedule, Problem> {
-    let settings = parse_settings(&new.cron, new.job)?;
+    let settings = parse_settings(api, &new.cron, new.job)?;
     let change = ResourceChange::new(&caller, new.name);
     let outcome = api.schedules.create(change.for_database(), &settings);
     change.check("schedule", outcome.await?)?;
@@ -75,7 +75,7 @@ pub(crate) async fn replace(
     change: ResourceChange,
     wanted: ChangedSchedule,
 ) -> Result<Schedule, Problem> {
-    let settings = parse_settings(&wanted.cron, wanted.job)?;
+    let settings = parse_settings(api, &wanted.cron, wanted.job)?;
     let outcome = api.schedules.change(change.for_database(), &settings);
     change.check("schedule", outcome.await?)?;
     get_or_404(api, &change.name).await
@@ -96,9 +96,16 @@ async fn get_or_404(api: &Api, name: &Name) -> Result<Schedule, Problem> {
     found.ok_or_else(|| Problem::no_such("schedule", name.as_str()))
 }
 
-fn parse_settings(cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {
+fn parse_settings(api: &Api, cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {
     let refused = |error: darner_proto::invalid::Invalid| Problem::bad_request(error.to_string());
-    JobRequest::of(&plan).map_err(refused)?;
+    let size = api
+        .jobs
+        .check_size(&JobRequest::of(&plan).map_err(refused)?);
+    size.map_err(|error| {
+        Problem::bad_request(format!(
+            "{error} that a job may have; divide them among several schedules"
+        ))
+    })?;
     let cron = cron.parse().map_err(refused)?;
     Ok(ScheduleSettings { cron, plan })
 }

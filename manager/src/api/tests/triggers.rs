@@ -63,6 +63,26 @@ async fn a_schedule_is_made_changed_and_removed() {
 }
 
 #[tokio::test]
+async fn a_schedule_is_refused_if_its_job_would_be_too_large() {
+    let ids = Vec::from_iter((0..100).map(|it| format!("m-{it}")));
+    let mirrors = Vec::from_iter(ids.iter().map(|id| (id.as_str(), MemberRole::Mirror)));
+    let fixture = ApiFixture::with(&mirrors).await;
+    for (count, limit) in [(257, Some("256")), (201, Some("20000")), (200, None)] {
+        let images = Vec::from_iter((0..count).map(|it| format!("r.test/a:{it}")));
+        let new =
+            json!({ "name": "all", "cron": "@daily", "job": { "images": images, "to": "nodes" } });
+        let (head, body) = fixture
+            .request_as(UserRole::Operator, "POST", "/api/v1/schedules", new)
+            .await;
+        assert_eq!(head.status().is_success(), limit.is_none(), "{body}");
+        assert!(
+            limit.is_none_or(|it| body.to_string().contains(it)),
+            "{body}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_push_notification_needs_only_the_webhook_secret() {
     let fixture = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
     let hook = json!({ "kind": "distribution", "registry": "r.test", "repositories": ["team/*"], "to": "seeds" });
