@@ -8,6 +8,8 @@ mod model;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use darner_api::pulls::query::PullFilter;
 use darner_api::pulls::totals::TrafficSums;
 use darner_proto::id::Role;
@@ -59,13 +61,25 @@ impl SwarmActivity {
             since_ms: Some(latest_ms.saturating_sub(MAX_LENGTH_MS)),
             ..PullFilter::default()
         };
-        let pulls = operations::pulls::sized(api, &visit.caller, &filter, MAX_PULLS).await?;
+        let mut pulls =
+            operations::pulls::sized(api, &visit.caller, &filter, MAX_PULLS + 1).await?;
+        let dropped = pulls.drain(pulls.len().min(MAX_PULLS)..).next();
+        let dropped_ms = dropped.map(|it| it.view.record.started_ms);
         let is_private = pulls.iter().any(|it| it.view.record.private);
+        // The slowest pulls have often started first.
+        let read = BTreeSet::from_iter(pulls.iter().map(|it| it.view.record.id));
+        pulls.extend(
+            running
+                .iter()
+                .filter(|it| !read.contains(&it.view.record.id))
+                .cloned(),
+        );
         let before = before.and_then(|it| it.rollout.as_ref());
         Ok(Self {
             uncounted: uncounted_traffic(&running),
             reading: reading(api, &key.0, is_private).await,
-            rollout: SwarmRollout::new(&key, &pulls, &places(api), before),
+            rollout: SwarmRollout::new(&key, &pulls, &places(api), before)
+                .map(|it| it.after_dropping(dropped_ms)),
         })
     }
 

@@ -124,14 +124,14 @@ pub(super) fn rollout(rollout: &SwarmRollout, reading: UpstreamReading) -> Marku
             div.stage {
                 div.origins {
                     div.origin { span.of-registry { (Icon::Registry) } h3 { "Registry" } p.note { (rollout.registry) } }
-                    @if has_seeds { (feed(to_seeds, scale)) (seeds(rollout, count)) }
+                    @if has_seeds { (feed(to_seeds, scale)) (seeds(rollout)) }
                 }
                 (fan(&inflows, scale))
                 div.zones {
                     @for ((name, nodes), inflow) in rollout.zones.iter().zip(&inflows) {
                         div.zone {
-                            h3 { (name) " " span.note { (tally(nodes.iter())) } }
-                            (node_group(nodes, count))
+                            h3 { (name) " " span.note { (tally(nodes.iter(), rollout)) } }
+                            (node_group(nodes, rollout))
                             ul.inflows {
                                 @for part in parts(*inflow) { li { (pulls::key(part.traffic)) (part.name) " " strong { (scale.label(part.value)) } } }
                             }
@@ -147,18 +147,24 @@ pub(super) fn rollout(rollout: &SwarmRollout, reading: UpstreamReading) -> Marku
 }
 
 fn heading(rollout: &SwarmRollout) -> Markup {
-    let took = duration_text(rollout.ended_ms - rollout.started_ms);
+    let at_least = if rollout.is_partial { "at least " } else { "" };
+    let took = format!(
+        "{at_least}{}",
+        duration_text(rollout.ended_ms - rollout.started_ms)
+    );
     let (tone, state) = match (rollout.is_running(), rollout.nodes().any(has_stopped)) {
         (true, _) => (BadgeTone::Busy, "Rolling out"),
         (false, true) => (BadgeTone::Warning, "Last rollout"),
+        (false, false) if rollout.is_partial => (BadgeTone::Calm, "Last rollout"),
         (false, false) => (BadgeTone::Good, "Last rollout"),
     };
     html! {
         div.heading {
             h2 { (badge(tone, state)) " " a href=(link("/pulls", "name", &rollout.name)) { (text::breakable(pulls::short_name(&rollout.name))) } }
             p.note {
-                strong { (tally(rollout.nodes())) }
+                strong { (tally(rollout.nodes(), rollout)) }
                 @if rollout.is_running() { " · running for " (took) } @else { " · took " (took) " · " (text::time(rollout.ended_ms)) }
+                @if rollout.is_partial { " · only the latest pulls are shown; " a href=(link("/rollout", "image", &rollout.name)) { "check all nodes" } }
             }
         }
     }
@@ -182,15 +188,16 @@ fn state(node: &PullingNode) -> String {
     }
 }
 
-/// Such as `3 of 5 done, 1 failed`.
-fn tally<'a>(nodes: impl Iterator<Item = &'a PullingNode>) -> String {
+/// Such as `3 of 5 done, 1 failed`. A partial rollout has no total.
+fn tally<'a>(nodes: impl Iterator<Item = &'a PullingNode>, rollout: &SwarmRollout) -> String {
     let outcomes = Vec::from_iter(nodes.map(|it| it.outcome));
     let count = |outcome: PullOutcome| outcomes.iter().filter(|it| **it == outcome).count();
-    let mut tally = format!(
-        "{} of {} done",
-        count(PullOutcome::Complete),
-        outcomes.len()
-    );
+    let done = count(PullOutcome::Complete);
+    let mut tally = if rollout.is_partial {
+        format!("at least {done} done")
+    } else {
+        format!("{done} of {} done", outcomes.len())
+    };
     for outcome in [PullOutcome::Failed, PullOutcome::Cancelled] {
         if count(outcome) > 0 {
             tally += &format!(", {} {}", count(outcome), outcome.as_str());
@@ -211,7 +218,7 @@ fn feed(amount: u64, scale: ArrowScale) -> Markup {
     }
 }
 
-fn seeds(rollout: &SwarmRollout, count: usize) -> Markup {
+fn seeds(rollout: &SwarmRollout) -> Markup {
     let size = rollout.nodes().map(|it| it.size_bytes).max().unwrap_or(0);
     let bytes = rollout.through_seeds(|it| it.bytes).min(size);
     html! {
@@ -221,7 +228,7 @@ fn seeds(rollout: &SwarmRollout, count: usize) -> Markup {
                 (pulls::span(size, 0, bytes, Some(Traffic::Seed)))
                 p.note { (text::bytes(bytes)) " of " (text::bytes(size)) }
             } @else {
-                (node_group(&rollout.seeds, count))
+                (node_group(&rollout.seeds, rollout))
             }
         }
     }
@@ -293,14 +300,15 @@ fn peer_arrows(inflow: SourceBytes, scale: ArrowScale) -> Markup {
     }
 }
 
-/// Some of a rollout's `count` nodes.
-fn node_group(nodes: &[PullingNode], count: usize) -> Markup {
+/// Some of a rollout's nodes.
+fn node_group(nodes: &[PullingNode], rollout: &SwarmRollout) -> Markup {
+    let count = rollout.nodes().count();
     if count <= MAX_NAMED {
         return html! { ul.tiles { @for node in nodes { li { (tile(node)) } } } };
     }
     let groups = nodes.chunks(count.div_ceil(MAX_SQUARES));
     html! {
-        div.squares role="img" aria-label=(tally(nodes.iter())) {
+        div.squares role="img" aria-label=(tally(nodes.iter(), rollout)) {
             @for node in groups.filter_map(|group| group.iter().min_by_key(|it| lead(it))) {
                 i class=(node.outcome.as_str()) data-fifths=(percent(node) / 20) title={ (node.name) ": " (state(node)) } {}
             }

@@ -44,6 +44,8 @@ pub(super) struct SwarmRollout {
     pub(super) registry: String,
     pub(super) started_ms: u64,
     pub(super) ended_ms: u64,
+    /// Records of its earlier pulls were not read, so it may have more nodes, and an earlier start.
+    pub(super) is_partial: bool,
     /// The seeds that pull or preheat the image themselves.
     pub(super) seeds: Vec<PullingNode>,
     pub(super) zones: Vec<(String, Vec<PullingNode>)>,
@@ -160,9 +162,19 @@ impl SwarmRollout {
             registry: key.0.registry.to_string(),
             started_ms: records().map(|it| it.started_ms).min()?,
             ended_ms: records().map(end_of).max()?,
+            is_partial: false,
             seeds,
             zones: named_zones(zones),
         })
+    }
+
+    /// `dropped_ms` is the start of the latest pull whose record was not read.
+    pub(super) fn after_dropping(self, dropped_ms: Option<u64>) -> Self {
+        let is_near = |dropped_ms| self.started_ms.saturating_sub(dropped_ms) <= MAX_PAUSE_MS;
+        Self {
+            is_partial: dropped_ms.is_some_and(is_near),
+            ..self
+        }
     }
 
     pub(super) fn mirrors(&self) -> impl Iterator<Item = &PullingNode> {

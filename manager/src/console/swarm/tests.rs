@@ -113,3 +113,16 @@ fn a_large_rollout_has_a_bounded_picture_that_names_a_failed_node() {
         assert!(drawn.len() < 100_000, "{}", drawn.len());
     }
 }
+
+#[test]
+fn a_rollout_that_lacks_records_states_no_total() {
+    let pulls = [1, 2, 3].map(|node| pull(node, "a", 30, 100));
+    for (dropped_minute, is_whole) in [(None, true), (Some(5), true), (Some(29), false)] {
+        let rollout = shown(&pulls, 1, None).after_dropping(dropped_minute.map(|it| it * 60_000));
+        let drawn = drawing::rollout(&rollout, UpstreamReading::Idle).into_string();
+        assert_eq!(drawn.contains("3 of 3 done"), is_whole, "{drawn}");
+        for part in ["at least 3 done", "took at least", "check all nodes"] {
+            assert_eq!(drawn.contains(part), !is_whole, "{drawn}");
+        }
+    }
+}
