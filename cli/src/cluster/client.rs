@@ -44,6 +44,8 @@ pub(super) struct ManagerApiClient {
     http: reqwest::Client,
     manager: String,
     token: Option<String>,
+    /// What to do if the manager does not accept the token.
+    renewal: String,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -71,10 +73,10 @@ pub(crate) enum ClientError {
     MirrorUnreachable { mirror: String, why: String },
     /// Other users can read the login file.
     #[error(
-        "{path} can be read by other users (mode {mode:o}): revoke its token, remove it, and log in again"
+        "{path} can be read by other users (mode {mode:o}): revoke its token, remove it, and run darner login"
     )]
     Exposed { path: PathBuf, mode: u32 },
-    #[error("{path} is not a login file: {why}; remove it, and log in again")]
+    #[error("{path} is not a login file: {why}; remove it, and run darner login")]
     BadLogin { path: PathBuf, why: String },
     /// The login file cannot be written.
     #[error("{path} cannot be written")]
@@ -168,6 +170,7 @@ impl ManagerApiClient {
             http: http.map_err(ClientError::Http)?,
             manager: manager.trim_end_matches('/').to_owned(),
             token: None,
+            renewal: "create another with darner token create".to_owned(),
         })
     }
 
@@ -182,10 +185,18 @@ impl ManagerApiClient {
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
         if file.is_none() && login_variables::are_set() {
             let (manager, token) = login_variables::read().map_err(ClientError::BadToken)?;
-            return Self::with_token(&manager, token);
+            return Ok(Self {
+                renewal: "give the DARNER_API_ variables another from darner token create, or unset them and run darner login".to_owned(),
+                ..Self::with_token(&manager, token)?
+            });
         }
         let login = LoginFile::read_private(&login_file(file)?)?;
-        Self::with_token(&login.manager, login.token)
+        let mut renewal = format!("run darner login {} --user {}", login.manager, login.user);
+        renewal.extend(file.map(|file| format!(" --login-file {}", file.display())));
+        Ok(Self {
+            renewal,
+            ..Self::with_token(&login.manager, login.token)?
+        })
     }
 
     pub(super) fn manager(&self) -> &str {
@@ -207,6 +218,13 @@ impl ManagerApiClient {
         let status = response.status();
         if status.is_success() {
             return Ok(response);
+        }
+        if status == StatusCode::UNAUTHORIZED && self.token.is_some() {
+            let detail = format!(
+                "the token has expired, was revoked, or is of another cluster; {}",
+                self.renewal
+            );
+            return Err(ClientError::Refused { status, detail });
         }
         let problem: Value = response.json().await.unwrap_or_default();
         let detail = problem["detail"]
