@@ -47,11 +47,12 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> ArgMatches {
             say(format_args!(
                 "note: darner pull downloads images; darner pulls lists and shows the pulls of nodes"
             ));
-            refusal.exit()
+            exit_with(&refusal)
         }
-        _ => refusal.exit(),
+        _ => exit_with(&refusal),
     }
-    grouped_command().get_matches_from(words)
+    let matches = grouped_command().try_get_matches_from(words);
+    matches.unwrap_or_else(|refusal| exit_with(&refusal))
 }
 
 /// For `darner images NAME` and `darner pulls NAME`, where a user may have meant the name as a verb.
@@ -61,4 +62,14 @@ pub(crate) fn note_if_filter_is_verb(noun: &str, filter: Option<&str>) {
             "note: {verb:?} is a filter here, for names that contain it; `darner {noun}` lists all"
         ));
     }
+}
+
+/// clap quotes a wrong argument, which may have a password in it.
+fn exit_with(refusal: &clap::Error) -> ! {
+    let message = refusal.to_string();
+    if crate::run::without_credentials(&message) == message {
+        refusal.exit()
+    }
+    crate::run::say_lines(format_args!("{}", message.trim_end()));
+    std::process::exit(refusal.exit_code())
 }

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use darner_proto::file::without_secrets;
 use darner_proto::id::Role;
 use darner_service::admin::AdminListener;
 use darner_service::config::{self, CheckedSettings, Flag, Sources, StartFault};
@@ -441,12 +442,35 @@ pub(crate) fn temporary_directory() -> io::Result<TempDir> {
 
 /// Writes one line to standard error, with control characters replaced. A failure to write has nowhere to be reported.
 pub(crate) fn say(line: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "{}", printable(&line.to_string()));
+    let _ = writeln!(
+        io::stderr(),
+        "{}",
+        printable(&without_credentials(&line.to_string()))
+    );
 }
 
 /// As [`say`], for several lines. They must not contain text from another machine.
 pub(crate) fn say_lines(lines: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "{}", printable_lines(&lines.to_string()));
+    let lines = without_credentials(&lines.to_string());
+    let _ = writeln!(io::stderr(), "{}", printable_lines(&lines));
+}
+
+/// Errors quote wrong arguments and settings, and pipelines keep them in logs. So `user:password@host` is masked.
+pub(crate) fn without_credentials(message: &str) -> String {
+    let is_boundary = |it: char| it.is_whitespace() || matches!(it, '"' | '\'' | '`');
+    let masked = message.split_inclusive(is_boundary).map(|part| {
+        let word = part.trim_end_matches(is_boundary);
+        // A shortened digest or a model's revision may follow an @ too.
+        let has_host = word
+            .rsplit_once('@')
+            .is_some_and(|(_, after)| after.trim_end_matches(['.', ':']).contains(['.', ':', '/']));
+        if has_host {
+            without_secrets(word) + &part[word.len()..]
+        } else {
+            part.to_owned()
+        }
+    });
+    masked.collect()
 }
 
 /// Writes to standard output, with control characters replaced. A closed pipe, as with `head`, is not an error.
@@ -506,6 +530,16 @@ mod tests {
             health: ProcessHealth::default(),
             shutdown: ProcessShutdown::default(),
         }
+    }
+
+    #[test]
+    fn a_message_loses_its_credentials_and_nothing_else() {
+        let message = "'https://ann:secret@r.test/a' or \"ann:secret@r.test\"\nis wrong";
+        let expected = "'https://***@r.test/a' or \"***@r.test\"\nis wrong";
+        assert_eq!(without_credentials(message), expected);
+        let plain =
+            "app:1@ab12: app:1@sha256:ab, hf://team/model@v1.0 darner@up.service ann@r.test why?";
+        assert_eq!(without_credentials(plain), plain);
     }
 
     fn interrupt() {

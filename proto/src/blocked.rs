@@ -210,7 +210,7 @@ impl FromStr for Blocked {
     /// Every name of an image or a model, in which `*` may stand for any text; or a digest. A name without a tag or a
     /// revision means all of them.
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let shown = crate::file::without_query(text);
+        let shown = crate::file::without_secrets(text);
         Self::parse(text).map_err(|why| Invalid::new("blocked", format!("{shown:?} {why}")))
     }
 }

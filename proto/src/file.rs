@@ -95,6 +95,30 @@ pub fn without_query(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
 
+/// A URL or a name that is not valid, as an error may quote it: without its query and its credentials.
+pub fn without_secrets(text: &str) -> String {
+    let start = text.find("://").map_or(0, |at| at + 3);
+    let (scheme, rest) = text.split_at(start);
+    // A password that is not escaped may contain any character, and an image's name has an @ before its digest.
+    let mut signs = rest.rmatch_indices('@').map(|(at, _)| rest.split_at(at));
+    let is_digest = |after: &str| after.starts_with("@sha256:") || after.starts_with("@sha512:");
+    match signs.find(|(_, after)| !is_digest(after)) {
+        Some((before, after)) if is_login(before, !scheme.is_empty()) => {
+            format!("{scheme}***{}", without_query(after))
+        }
+        _ => without_query(text).to_owned(),
+    }
+}
+
+/// Whether the text before an `@` is `user:password` or a URL's token, and not a host with a path.
+fn is_login(text: &str, has_scheme: bool) -> bool {
+    let Some((authority, _)) = text.split_once('/') else {
+        return has_scheme || text.contains(':');
+    };
+    let port = authority.rsplit_once(':').map(|(_, port)| port);
+    authority.contains('@') || port.is_some_and(|port| port.parse::<u16>().is_err())
+}
+
 impl From<Repository> for ContentOrigin {
     fn from(repository: Repository) -> Self {
         Self::Repository(repository)
@@ -250,6 +274,34 @@ mod tests {
         #[test]
         fn parsing_a_validator_never_panics(text in ".{0,60}") {
             let _ = text.parse::<Validator>();
+        }
+    }
+
+    #[test]
+    fn a_quoted_name_has_no_credentials() {
+        for (text, expected) in [
+            (
+                "https://ann:secret@r.test/v2?secret",
+                "https://***@r.test/v2",
+            ),
+            ("https://secret@r.test", "https://***@r.test"),
+            (
+                "ann:se/c#r@et@r.test/app@sha256:ab",
+                "***@r.test/app@sha256:ab",
+            ),
+            (
+                "https://r.test:8443/a?secret=b:c@d",
+                "https://r.test:8443/a",
+            ),
+        ] {
+            assert_eq!(without_secrets(text), expected);
+        }
+        for name in [
+            "app:1@sha256:ab",
+            "r.test:5000/app@ab",
+            "hf://team/model@main",
+        ] {
+            assert_eq!(without_secrets(name), name);
         }
     }
 }

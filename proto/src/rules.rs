@@ -201,7 +201,7 @@ fn registry_url(what: &'static str, text: &str) -> Result<String, Invalid> {
     let bad = |why: &str| {
         Err(Invalid::new(
             what,
-            format!("{:?} {why}", crate::file::without_query(text)),
+            format!("{:?} {why}", crate::file::without_secrets(text)),
         ))
     };
     let Ok(url) = Url::parse(text) else {

@@ -6,6 +6,7 @@ use clap_complete::ArgValueCompleter;
 use darner_api::clusters::StoredCluster;
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StructureStyle};
 
 use super::client::ClientError;
 use super::collection::{ApiCollection, ApiSession};
@@ -80,7 +81,7 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
     Ok(())
 }
 
-/// The manager checks all fields but the name, since it may know more of them.
+/// The manager checks the other fields, since it may know more of them. One of an earlier version quotes wrong passwords.
 fn parse(text: &str) -> Result<Vec<Value>, String> {
     let clusters = documents(text)?
         .into_iter()
@@ -89,7 +90,14 @@ fn parse(text: &str) -> Result<Vec<Value>, String> {
             cluster => vec![cluster],
         });
     let clusters: Vec<Value> = clusters.collect();
-    if clusters.iter().all(|it| it["name"].is_string()) {
+    let is_map_of_strings = |it: &Value| {
+        it.as_object()
+            .is_some_and(|it| it.values().all(Value::is_string))
+    };
+    let mut passwords = clusters.iter().filter_map(|it| it.get("passwords"));
+    if !passwords.all(is_map_of_strings) {
+        Err("has `passwords` that are not a map from registries to strings; put each password in quotes, as in registry.example: \"…\", or write {} for none".to_owned())
+    } else if clusters.iter().all(|it| it["name"].is_string()) {
         Ok(clusters)
     } else {
         Err(
@@ -104,16 +112,122 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
     if let Ok(document) = serde_json::from_str(text) {
         return Ok(vec![document]);
     }
-    // A snippet could show a password, and a label such as `country: no` is text.
+    check_syntax(text)?;
+    // A label such as `country: no` is text.
     let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true };
     match serde_saphyr::from_str_multiple_with_options::<Value, Vec<_>>(text, options) {
         Ok(documents) if documents.is_empty() => Err("is empty".to_owned()),
-        read => read.map_err(|error| format!("is not JSON or YAML: {error}")),
+        Ok(documents) => Ok(documents),
+        // The library's message may quote a password.
+        Err(error) => {
+            let why = match error {
+                serde_saphyr::Error::DuplicateMappingKey { .. } => "a key is repeated",
+                _ => "a value cannot be read; put it in quotes",
+            };
+            let place = error
+                .location()
+                .map(|at| format!(" in line {}, column {}", at.line(), at.column()));
+            Err(format!(
+                "is not JSON or YAML{}: {why}",
+                place.unwrap_or_default()
+            ))
+        }
     }
+}
+
+/// A JSON template with an unset variable gives `{"upload": }`. YAML takes that for null, which would lift the limit.
+fn check_syntax(text: &str) -> Result<(), String> {
+    let characters = Vec::from_iter(text.chars());
+    let mut open = Vec::new();
+    for event in Parser::new_from_str(text) {
+        let (at, why) = match event {
+            Ok((Event::MappingStart(style, ..) | Event::SequenceStart(style, ..), _)) => {
+                open.push(style);
+                continue;
+            }
+            Ok((Event::MappingEnd | Event::SequenceEnd, _)) => {
+                open.pop();
+                continue;
+            }
+            // The parser gives an omitted value as `~`.
+            Ok((Event::Scalar(value, ScalarStyle::Plain, ..), span))
+                if value == "~"
+                    && characters.get(span.start.index()) != Some(&'~')
+                    && open.last() == Some(&StructureStyle::Flow) =>
+            {
+                (
+                    span.start,
+                    "a value is missing; write it, or null for none".to_owned(),
+                )
+            }
+            Ok(_) => continue,
+            Err(error) => (*error.marker(), error.info()),
+        };
+        let (line, column) = (at.line(), at.col() + 1);
+        return Err(format!(
+            "is not JSON or YAML in line {line}, column {column}: {why}"
+        ));
+    }
+    Ok(())
 }
 
 pub(super) fn cluster_names() -> ArgValueCompleter {
     live_names::ids(&CLUSTERS, |it| {
         cells::optional(&it.settings.members.networks.first())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_may_be_omitted_only_outside_of_braces() {
+        for broken in [
+            r#"{"name": "a", "rules": {"limits": {"upload": }}}"#,
+            r#"{"name": "é", "rules": {"limits": {"upload":, "download": 1}}}"#,
+            "[{\"name\": \"a\", \"rules\": {\"limits\": {\"upload\":\n}}}]",
+            "name: a\n---\nname: b\nrules:\n  limits: {upload}",
+            "name: a\nrules:\n  limits: {upload: # none\n    }",
+            "name: a\nrules:\n  upstreams: [name: ]",
+        ] {
+            let error = parse(broken).unwrap_err();
+            assert!(error.contains("a value is missing"), "{broken}: {error}");
+        }
+        for limits in [
+            "{upload: null}",
+            "{upload: ~}",
+            "{upload: ~,}",
+            "\n    upload:",
+        ] {
+            let clusters = parse(&format!("name: é\nrules:\n  limits: {limits}")).unwrap();
+            assert_eq!(
+                clusters[0]["rules"]["limits"],
+                serde_json::json!({"upload": null})
+            );
+        }
+    }
+
+    #[test]
+    fn no_error_quotes_a_password() {
+        for passwords in [
+            " 8374x",
+            " [8374x]",
+            " {r.test:8374x}",
+            "\n  r.test: 8374",
+            "\n  r.test: 8374e999",
+            "\n  r.test: *8374x",
+            "\n  r.test: &8374x",
+            "\n  r.test: !!int 8374x",
+            "\n  r.test: \"8374x",
+            "\n  r.test: 8374x: y",
+        ] {
+            // A password that YAML reads as a string is accepted.
+            if let Err(error) = parse(&format!("name: a\npasswords:{passwords}\n")) {
+                assert!(!error.contains("8374"), "{error}");
+            } else {
+                assert!(passwords.contains("e999"), "{passwords}");
+            }
+        }
+    }
 }

@@ -35,14 +35,47 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
                 StatusCode::UNPROCESSABLE_ENTITY => StatusCode::BAD_REQUEST,
                 other => other,
             };
-            Problem::new(status, refused.body_text())
+            Problem::new(status, without_value(&refused.body_text()))
         };
         let axum::Json(fields) = read.map_err(refused)?;
         let parsed = serde_path_to_error::deserialize(Value::Object(fields));
         parsed
             .map(Self)
-            .map_err(|error| Problem::bad_request(error.to_string()))
+            .map_err(|error| Problem::bad_request(describe(&error)))
     }
+}
+
+fn describe(error: &serde_path_to_error::Error<serde_json::Error>) -> String {
+    let (path, why) = (
+        error.path().to_string(),
+        without_value(&error.inner().to_string()),
+    );
+    // In YAML, a key whose items are all removed has the value null.
+    let advice = match why.strip_prefix("invalid type: null, expected ") {
+        Some("a sequence") => "; write [] for an empty list",
+        Some(kind) if kind == "a map" || kind.starts_with("struct ") => {
+            "; write {} for an empty map"
+        }
+        _ => "",
+    };
+    match path.as_str() {
+        "." => why,
+        // A key may be a password too, after a slip in the syntax.
+        path if path.starts_with("passwords.") => format!("passwords: {why}"),
+        path => format!("{path}: {why}{advice}"),
+    }
+}
+
+/// serde quotes a value of the wrong type, which may be a password in the wrong place.
+fn without_value(message: &str) -> String {
+    let parts = message
+        .split_once("invalid type: ")
+        .and_then(|(before, rest)| {
+            let (found, expected) = rest.rsplit_once(", expected ")?;
+            let kind = found.split(['"', '`']).next()?.trim_end();
+            Some(format!("{before}invalid type: {kind}, expected {expected}"))
+        });
+    parts.unwrap_or_else(|| message.to_owned())
 }
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {

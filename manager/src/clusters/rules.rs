@@ -26,7 +26,12 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
         rules.any(|rule| rule.registry == registry && rule.username.is_some())
     };
     if let Some(registry) = passwords.registries().find(|registry| !has_user(registry)) {
-        let why = format!("are given for {registry:?}, which has no username");
+        // Any other key may be a password in the wrong place.
+        let why = if rules.upstreams.iter().any(|rule| rule.registry == registry) {
+            format!("are given for {registry:?}, which has no username")
+        } else {
+            "have a key that is not the name of a registry in `upstreams`".to_owned()
+        };
         return Err(Invalid::new("passwords", why));
     }
     Rules::try_from(wire::Rules {
@@ -201,6 +206,8 @@ mod tests {
         assert!(refused(&rules, "{}").starts_with("ca"));
         assert!(of(|rule| rule.username = Some("ann".into())).contains("passwords"));
         assert!(refused(&registry(|_| {}), r#"{"r.example": "a"}"#).contains("r.example"));
+        assert!(!refused(&registry(|_| {}), r#"{"canary": "r.example"}"#).contains("canary"));
+        assert!(!of(|rule| rule.url = Some("ann:canary@r.example".into())).contains("canary"));
         of(|rule| rule.max_connections = Some(0));
         of(|rule| rule.tag_ttl_seconds = Some(86_401));
         let mut rules = NodeRules::default();

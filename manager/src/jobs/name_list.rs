@@ -1,6 +1,6 @@
 //! Lists of images, models and files as people write them, for the command line and the console.
 
-use darner_proto::file::{FileUrl, without_query};
+use darner_proto::file::{FileUrl, without_secrets};
 use darner_proto::oci::{ImageName, is_file_url};
 
 /// What spreadsheets, JSON, YAML and word processors put around a name.
@@ -30,7 +30,7 @@ pub fn parse(text: &str) -> Result<Vec<String>, String> {
         let words = words(line);
         for word in &words {
             check(word, words.len())
-                .map_err(|why| format!("line {number}: {:?}: {why}", without_query(word)))?;
+                .map_err(|why| format!("line {number}: {:?}: {why}", without_secrets(word)))?;
         }
         names.extend(words.into_iter().map(str::to_owned));
     }

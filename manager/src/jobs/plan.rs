@@ -2,7 +2,7 @@
 
 use darner_api::jobs::JobLimits;
 use darner_api::plan::JobPlan;
-use darner_proto::file::without_query;
+use darner_proto::file::without_secrets;
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::ImageName;
 
@@ -52,7 +52,7 @@ impl JobRequest {
         }
         let images = plan.images.iter().map(|image| {
             let invalid =
-                |error| Invalid::new("images", format!("{:?}: {error}", without_query(image)));
+                |error| Invalid::new("images", format!("{:?}: {error}", without_secrets(image)));
             let name: ImageName = image.parse().map_err(invalid)?;
             // A tag beside a digest means nothing to a job.
             Ok::<_, Invalid>(ImageName::new(name.repository, name.reference))
@@ -60,7 +60,7 @@ impl JobRequest {
         let files = plan.files.iter().map(|file| {
             let parsed = file.parse();
             parsed.map_err(|error: Invalid| {
-                Invalid::new("files", format!("{:?}: {error}", without_query(file)))
+                Invalid::new("files", format!("{:?}: {error}", without_secrets(file)))
             })
         });
         let platform = plan.platform.as_ref().map(|text| text.parse());

@@ -91,7 +91,11 @@ fn logout_revokes_only_the_token_of_a_password_login() {
     fs::copy(&file, host.home.path().join("copy")).unwrap();
     host.assert_says("logout", 0, "logged out");
     host.assert_says("logout", 0, "no login");
-    host.assert_says("nodes --login-file copy", 5, "revoked");
+    let renewal = format!(
+        "run darner login {} --user admin --login-file copy",
+        host.api
+    );
+    host.assert_says("nodes --login-file copy", 5, &renewal);
     host.assert_says("logout --login-file copy", 0, "logged out");
     for _ in 0..2 {
         host.feed(&format!("login {} --with-token", host.api), &token, 0);
@@ -183,10 +187,35 @@ fn rules_can_be_yaml_and_errors_name_the_field() {
             "line 3",
         ),
         ("# no cluster", 2, "is empty"),
+        (
+            r#"{"name": "default", "rules": {"limits": {"upload": }}}"#,
+            2,
+            "line 1, column 50: a value is missing",
+        ),
+        ("name: default\npasswords: hunter2", 2, "in quotes"),
+        (&yaml.replace("- nginx", "# - nginx"), 1, "write []"),
+        (&yaml.replace("upload", "# upload"), 1, "write {}"),
     ] {
         let (_, error) = host.feed("cluster apply -", document, status);
         assert!(
             error.contains(message) && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn an_error_quotes_a_wrong_argument_without_its_password() {
+    let host = FirstHost::start();
+    host.log_in();
+    for line in [
+        "pull ann:hunter2@r.test/app -o out",
+        "images rm ann:hunter2@r.test/app",
+        "config check up --set manager.postgres_url_file=postgres://ann:hunter2@r.test/db",
+    ] {
+        let (_, error) = host.feed(line, "", 2);
+        assert!(
+            error.contains("***@r.test") && !error.contains("hunter2"),
             "{error}"
         );
     }
