@@ -9,13 +9,18 @@ const MAX_PART: usize = 16;
 /// Longer reasons are cut.
 const MAX_REASON: usize = 300;
 
-/// A degraded part of a host: the host still serves without it.
+/// A degraded part of a host, or a note about it: the host still serves.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shortcoming {
     /// The degraded part of the process, such as `runtime`.
     pub part: String,
     /// What is missing, and what to do about it.
     pub reason: String,
+}
+
+/// Whether what `part` reports is only a note. A busy node is often short of CPU time, and its pulls still succeed.
+pub fn is_note(part: &str) -> bool {
+    part == "cpu"
 }
 
 pub fn to_wire(shortcomings: Vec<Shortcoming>) -> Vec<wire::Shortcoming> {

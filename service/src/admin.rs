@@ -142,6 +142,7 @@ async fn ready(State(pages): State<AdminPagesState>) -> Response {
         "ready": ready,
         "waiting_for": by_part(waiting_for),
         "degraded": by_part(pages.health.degraded()),
+        "notes": by_part(pages.health.notes()),
     });
     (status, [(CACHE_CONTROL, "no-store")], Json(body)).into_response()
 }

@@ -2,6 +2,7 @@
 //!
 //! A *degraded* part works, but lacks something that an operator should fix. The process stays ready, so that clients
 //! are not sent elsewhere. Parts report this themselves, or a check finds it on demand ([`ProcessHealth::add_check`]).
+//! A *note* ([`is_note`]) is shown to operators too, but changes no metric, event or exit status.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -9,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::shortcoming::Shortcoming;
+use darner_proto::shortcoming::{Shortcoming, is_note};
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -95,24 +96,31 @@ impl ProcessHealth {
             PartState::Degraded(reason) => Some(reason.clone()),
             PartState::Ready | PartState::NotReady(_) => None,
         });
-        let checks = self.checks();
-        degraded.extend(
-            checks
-                .iter()
-                .filter_map(|check| Some((check.name, (check.missing)()?))),
-        );
+        degraded.extend(self.run_checks(|name| !is_note(name)));
         degraded
     }
 
-    /// Returns a function that lists the degraded parts, without keeping them alive.
+    /// The notes, by part.
+    pub fn notes(&self) -> Vec<(&'static str, String)> {
+        self.run_checks(is_note)
+    }
+
+    fn run_checks(&self, is_wanted: fn(&str) -> bool) -> Vec<(&'static str, String)> {
+        let checks = self.checks();
+        let wanted = checks.iter().filter(|check| is_wanted(check.name));
+        let found = wanted.filter_map(|check| Some((check.name, (check.missing)()?)));
+        found.collect()
+    }
+
+    /// Returns a function that lists the degraded parts and then the notes, without keeping them alive.
     pub fn shortcomings(&self) -> impl Fn() -> Vec<Shortcoming> + Send + Sync + 'static {
         let (parts, checks) = (Arc::downgrade(&self.parts), Arc::downgrade(&self.checks));
         move || {
             let health = parts.upgrade().zip(checks.upgrade());
             let health = health.map(|(parts, checks)| Self { parts, checks });
-            let degraded = health.map(|health| health.degraded()).unwrap_or_default();
-            let degraded = degraded.into_iter();
-            degraded
+            let found = health.iter().flat_map(|it| [it.degraded(), it.notes()]);
+            found
+                .flatten()
                 .map(|(part, reason)| Shortcoming {
                     part: part.to_owned(),
                     reason,
@@ -243,5 +251,16 @@ mod tests {
         health.add_check("manager", || None);
         assert_eq!(health.degraded(), [("disk", "is gone".to_owned())]);
         health.not_ready().await;
+    }
+
+    #[test]
+    fn a_note_degrades_nothing_and_reaches_the_manager_last() {
+        let health = ProcessHealth::default();
+        health.add_check("cpu", || Some("is short".to_owned()));
+        health.add_check("disk", || Some("is gone".to_owned()));
+        assert_eq!(health.degraded(), [("disk", "is gone".to_owned())]);
+        assert_eq!(health.notes(), [("cpu", "is short".to_owned())]);
+        let reported = health.shortcomings()().into_iter().map(|it| it.part);
+        assert_eq!(Vec::from_iter(reported), ["disk", "cpu"]);
     }
 }

@@ -16,6 +16,8 @@ use crate::up::reachable;
 pub(crate) struct ReadyzResponse {
     waiting_for: BTreeMap<String, String>,
     pub(crate) degraded: BTreeMap<String, String>,
+    #[serde(default)]
+    notes: BTreeMap<String, String>,
 }
 
 pub(super) async fn run_checks(settings: &HostSettings) -> Vec<Finding> {
@@ -44,7 +46,9 @@ fn findings(state: ReadyzResponse) -> Vec<Finding> {
     let waiting = waiting.map(|(part, why)| Finding::failure("state", part, why));
     let degraded = state.degraded.into_iter();
     let degraded = degraded.map(|(part, why)| missing(&part, why));
-    let found: Vec<_> = waiting.chain(degraded).collect();
+    let notes = state.notes.into_iter();
+    let notes = notes.map(|(part, why)| Finding::note("state", part, why));
+    let found: Vec<_> = waiting.chain(degraded).chain(notes).collect();
     if found.is_empty() {
         let found = "the mirror reports no degraded dependency";
         return vec![Finding::ok("state", "", found)];
@@ -84,7 +88,7 @@ mod tests {
 
     #[test]
     fn missing_components_are_reported_by_severity() {
-        let body = r#"{"ready": false, "waiting_for": {"mirror": "starting"},
+        let body = r#"{"ready": false, "waiting_for": {"mirror": "starting"}, "notes": {"cpu": "short"},
             "degraded": {"membership": "away", "schedulers": "none", "other": "x"}}"#;
         let found = findings(serde_json::from_str(body).unwrap());
         let levels: Vec<_> = found.iter().map(|one| (&*one.subject, one.level)).collect();
@@ -93,6 +97,7 @@ mod tests {
             ("membership", Level::Warning),
             ("other", Level::Warning),
             ("schedulers", Level::Failure),
+            ("cpu", Level::Note),
         ];
         assert_eq!(levels, expected);
         assert_eq!(findings(ReadyzResponse::default())[0].level, Level::Ok);

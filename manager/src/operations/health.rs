@@ -8,6 +8,7 @@ use darner_api::pulls::views::count_text;
 use darner_proto::id::{Role, has_temporary_volume};
 use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
+use darner_proto::shortcoming::is_note;
 use darner_service::clock::now_ms;
 
 use super::Api;
@@ -166,10 +167,10 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
     problems
 }
 
-/// What members lack by their own judgement, the most frequent first.
+/// What members lack by their own judgement, the most frequent first, and notes last.
 fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
-    shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
+    shortcomings.sort_by_key(|(it, members)| (is_note(&it.part), std::cmp::Reverse(members.len())));
     let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
     shortcomings.map(|(shortcoming, mut members)| {
         // Each role of one process reports the same.
@@ -180,7 +181,12 @@ fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
             [one] if one.role != Role::Scheduler => format!("/nodes/{}", one.id),
             _ => "/nodes".to_owned(),
         };
-        Finding::warning("process_degraded", subject(members), what).page(page)
+        let finding = if is_note(&shortcoming.part) {
+            Finding::note("process_note", subject(members), what)
+        } else {
+            Finding::warning("process_degraded", subject(members), what)
+        };
+        finding.page(page)
     })
 }
 

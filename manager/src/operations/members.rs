@@ -5,7 +5,7 @@ use std::sync::Arc;
 use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery, NodeRole};
 use darner_api::page::List;
 use darner_proto::id::{Host, HostId, Role};
-use darner_proto::shortcoming::Shortcoming;
+use darner_proto::shortcoming::{Shortcoming, is_note};
 use serde::Serialize;
 
 use super::Api;
@@ -223,6 +223,7 @@ pub(crate) fn member_info(
         last_seen_ms: record.last_seen,
         version: board.node(&key).map(|reported| reported.version.clone()),
         degraded: degraded
+            .filter(|it| !is_note(&it.part))
             .map(|Shortcoming { part, reason }| Degraded {
                 part: part.clone(),
                 reason: reason.clone(),

@@ -604,7 +604,7 @@ async fn text_of(browser: &mut Browser, url: &str, last: &str) -> Result<String>
 #[test]
 #[ignore = "./test extended: needs Chromium"]
 fn the_console_works_end_to_end_in_a_browser() {
-    // The console must show a healthy cluster, and nodes that lack CPU time are degraded.
+    // The browser keeps all CPUs busy.
     scene::run_alone("console", async |scene: &Scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(MIRRORS)).await?;

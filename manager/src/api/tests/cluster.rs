@@ -620,3 +620,68 @@ async fn sites_are_listed_and_summed_up_and_a_rollout_leaves_them_out() {
         "{summary}"
     );
 }
+
+#[tokio::test]
+async fn a_node_that_lacks_cpu_time_gets_a_note_and_is_not_degraded() {
+    let hosts = [("a", MemberRole::Seed), ("s", MemberRole::Scheduler)];
+    let fixture = ApiFixture::with(&hosts).await;
+    let key = crate::membership::MemberKey {
+        role: MemberRole::Seed,
+        id: "a".parse().unwrap(),
+    };
+    for (part, health, degraded) in [("cpu", "ok", 0), ("disk", "degraded", 1)] {
+        let lacking = darner_proto::shortcoming::Shortcoming {
+            part: part.to_owned(),
+            reason: "is short".to_owned(),
+        };
+        fixture
+            .api
+            .counters
+            .report_shortcomings(key.clone(), vec![lacking]);
+        let (_, overview) = request(&fixture, "GET", "/api/v1/overview").await;
+        assert_eq!(overview["health"], health, "{overview}");
+        assert!(overview.to_string().contains("a: is short"), "{overview}");
+        let (_, node) = request(&fixture, "GET", "/api/v1/nodes").await;
+        assert_eq!(
+            node.to_string().matches("is short").count(),
+            degraded,
+            "{node}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_value_of_the_wrong_type_is_not_quoted() {
+    let fixture = ApiFixture::with(&[]).await;
+    let clusters = "/api/v1/clusters";
+    for (uri, body, expected) in [
+        (
+            clusters,
+            json!({ "name": "a", "passwords": "8374" }),
+            "passwords: invalid type: string, expected a map",
+        ),
+        (
+            clusters,
+            json!({ "name": "a", "passwords": { "r.test:8374": 8374 } }),
+            "passwords: invalid type: integer,",
+        ),
+        (
+            clusters,
+            json!({ "name": "a", "rules": { "upstreams": ["a:8374@r.test"] } }),
+            "rules.upstreams[0]: ",
+        ),
+        (clusters, json!("8374"), "invalid type: string,"),
+        (
+            "/api/v1/users",
+            json!({ "name": "a", "role": "viewer", "password": 8374 }),
+            "password: ",
+        ),
+    ] {
+        let (_, problem) = fixture.request_as(UserRole::Admin, "POST", uri, body).await;
+        let detail = problem["detail"].as_str().unwrap();
+        assert!(
+            detail.contains(expected) && !detail.contains("8374"),
+            "{detail}"
+        );
+    }
+}

@@ -6,8 +6,8 @@ use darner_service::thread_times::ThreadTimes;
 
 /// Times are in microseconds.
 const SECOND: u64 = 1_000_000;
-/// The process is degraded while it has been starved for this long within [`HEALTH_PERIOD`].
-const DEGRADED_AFTER: u64 = 8 * SECOND;
+/// The health has a note while the process has been starved for this long within [`HEALTH_PERIOD`].
+const NOTED_AFTER: u64 = 8 * SECOND;
 const HEALTH_PERIOD: u64 = 120 * SECOND;
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl CpuStarvation {
     pub(crate) fn problem(&self) -> Option<String> {
         let starved: u64 = self.recent.iter().map(|interval| interval.length).sum();
         let running: u64 = self.recent.iter().map(|interval| interval.running).sum();
-        (starved >= DEGRADED_AFTER).then(|| {
+        (starved >= NOTED_AFTER).then(|| {
             let cores = running as f64 / starved as f64;
             format!(
                 "the process is starved of CPU time, which slows pulls: it got {cores:.1} cores when it needed \
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn lasting_starvation_degrades_the_process_for_two_minutes() {
+    fn lasting_starvation_is_noted_for_two_minutes() {
         let brief = after(3, 100, 2700);
         assert_eq!((brief.total(), brief.problem()), (3 * SECOND, None));
         let mut lasting = after(10, 100, 900);
