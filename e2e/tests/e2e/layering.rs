@@ -23,6 +23,8 @@ const OWNERS: [(&str, &[&str]); 8] = [
             "manager/src/operations",
             "manager/src/web",
             "service/src/admin",
+            // The routes of gRPC are those of axum.
+            "service/src/listener",
         ],
     ),
     (

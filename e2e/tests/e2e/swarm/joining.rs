@@ -243,12 +243,12 @@ async fn with_late_addresses(scene: &Scene, [first, second, third]: [u32; 3]) ->
     )
     .await?;
     let pull = format!(
-        "'{program}' pull {image} -o '{}' 2>&1",
+        "'{program}' pull {image} -o '{}'",
         scene.path("again").display()
     );
-    let is_blocked = format!("{pull} | grep -q blocked");
     wait::until("the rules of the other cluster", async || {
-        process::run(shell(second, &is_blocked).ok()?).await.ok()
+        process::run(shell(second, &pull).ok()?).await.err()?;
+        mirrors[0].output().find("blocked by the manager's rules")
     })
     .await?;
     Ok(())
