@@ -34,6 +34,7 @@ use crate::own_address::AdvertisedHost;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 
+pub(crate) mod colocated;
 pub mod holdings;
 pub mod imports;
 pub mod leave;

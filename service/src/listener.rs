@@ -22,8 +22,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::server::{Connected, Server};
 
+use crate::directory::colocated::RequestAuthority;
 use crate::identity::{AcceptedCallers, PeerRole, PeerStream, ProcessIdentity, Protocol};
-use crate::own_address::RequestAuthority;
 use crate::shutdown::ProcessShutdown;
 pub use slots::{ConnectionSlot, SlotInUse, SlotUsage, client_network};
 use slots::{ConnectionSlots, FileBudget};

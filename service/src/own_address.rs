@@ -7,7 +7,6 @@
 //! The roles in the manager's own process have no such connection, and their host may be in several networks or behind
 //! NAT. [`ColocatedRoles`] gives each member the address that works for it.
 
-mod colocated;
 mod routes;
 
 use std::convert::Infallible;
@@ -18,10 +17,9 @@ use std::time::Duration;
 use darner_proto::id::Host;
 use tokio::sync::watch;
 
-pub(crate) use colocated::RequestAuthority;
-pub use colocated::{CallerAddresses, ColocatedRoles};
 pub use routes::primary;
 
+pub use crate::directory::colocated::{CallerAddresses, ColocatedRoles};
 use crate::identity::Connector;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -119,13 +117,13 @@ fn is_lost(ip: IpAddr) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use darner_proto::id::Role;
     use futures_util::FutureExt as _;
 
     use super::*;
 
-    pub(super) fn host(id: &str, role: Role, address: &str) -> Host {
+    pub(crate) fn host(id: &str, role: Role, address: &str) -> Host {
         Host {
             id: id.parse().unwrap(),
             address: address.to_owned(),

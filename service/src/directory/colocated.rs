@@ -86,9 +86,9 @@ impl CallerAddresses {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::host;
     use super::*;
     use crate::config::{self, Flag, Sources};
+    use crate::own_address::tests::host;
 
     /// The addresses of the first host's seed and scheduler, and of another seed.
     fn seen_at(authority: &'static str, command: ProcessCommand, more: &[&str]) -> [String; 3] {
