@@ -108,6 +108,26 @@ impl RequestLog {
         self.blob_bytes(image) as f64 / image.bytes() as f64
     }
 
+    /// The bytes that the first `GET`s of large layers have sent beyond the start of a probe, up to what sockets buffer.
+    pub(super) fn sent_beside_ranges(&self, image: &TestImage) -> u64 {
+        const LARGE: u64 = 16 << 20;
+        const BUFFERED: u64 = 8 << 20;
+        let overlap = |digest: &Digest| {
+            let mut gets = self.of_blob(digest).into_iter().filter(|it| it.bytes > 0);
+            let plain = gets.find(|it| it.range.is_none())?;
+            let probe = gets.next()?.range?;
+            let start = probe.strip_prefix("bytes=")?.split_once('-')?.0;
+            Some(
+                plain
+                    .bytes
+                    .saturating_sub(start.parse().ok()?)
+                    .min(BUFFERED),
+            )
+        };
+        let large = image.blobs.iter().filter(|blob| blob.size > LARGE);
+        large.filter_map(|blob| overlap(&blob.digest)).sum()
+    }
+
     /// The requests, one per line, for messages.
     pub fn describe(&self) -> String {
         let lines = self.requests().into_iter().map(|request| {
