@@ -3,4 +3,5 @@
 pub mod damage;
 pub mod image;
 pub mod noise;
+pub mod random;
 pub mod tree;

@@ -100,6 +100,12 @@ pub fn setting(name: &str) -> Option<String> {
     (!value.is_empty()).then_some(value)
 }
 
+/// As [`setting`], for a whole number.
+pub fn number_setting(name: &str) -> Result<Option<u64>> {
+    let number = setting(name).map(|text| text.parse()).transpose();
+    number.with_context(|| format!("{name} must be a whole number"))
+}
+
 /// A port outside the range that the kernel uses for outgoing connections and for port 0, so that
 /// no other process takes it while its owner restarts.
 pub fn fixed_port() -> Result<String> {

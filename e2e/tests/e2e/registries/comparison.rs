@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use darner_e2e::darner::Darner;
 use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
 use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
@@ -95,14 +95,9 @@ fn nodes_use_no_expired_exception_five_minutes_after_a_history() {
     });
 }
 
-fn number_setting(name: &str) -> Result<Option<u64>> {
-    let number = machine::setting(name).map(|text| text.parse()).transpose();
-    number.with_context(|| format!("{name} must be a whole number"))
-}
-
 fn compare(remainder: usize) -> Result<()> {
-    let replayed = number_setting("DARNER_RANDOM_SEED")?;
-    let runs = number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(DEFAULT_RUNS);
+    let replayed = machine::number_setting("DARNER_RANDOM_SEED")?;
+    let runs = machine::number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(DEFAULT_RUNS);
     let drawn = (0..runs).chain(TELLING_SEEDS.into_iter().filter(|seed| *seed >= runs));
     let mut seeds: Vec<_> = replayed.map_or_else(|| drawn.collect(), |seed| vec![seed]);
     seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);

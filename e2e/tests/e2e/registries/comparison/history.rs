@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use darner_e2e::data::random::SeededRandom;
 use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
 use darner_e2e::registry::comparison::registry::ACCOUNTS;
 use darner_e2e::registry::comparison::runtime::RuntimeStyle;
@@ -178,7 +179,7 @@ pub(super) struct DrawnHistory {
 
 impl DrawnHistory {
     pub(super) fn draw(seed: u64, mirrors: usize) -> Self {
-        let mut random = SeededRandom::new(seed);
+        let mut random = SeededRandom::new("comparison", seed);
         let subject = SUBJECTS[seed as usize % SUBJECTS.len()];
         let (state, public_registry) = draw_registry(&mut random, subject);
         let mut repositories = vec![PUBLIC, TEAM, TEAM, OTHER_TEAM];
@@ -312,30 +313,6 @@ fn draw_registry(random: &mut SeededRandom, subject: HistorySubject) -> (Registr
         state.repository(VIRTUAL).readers.extend(["alice", "carol"]);
     }
     (state, public_registry)
-}
-
-/// Numbers that depend only on a seed, on every machine.
-struct SeededRandom(blake3::OutputReader);
-
-impl SeededRandom {
-    fn new(seed: u64) -> Self {
-        let mut hasher = blake3::Hasher::new_derive_key("comparison");
-        Self(hasher.update(&seed.to_le_bytes()).finalize_xof())
-    }
-
-    fn below(&mut self, end: usize) -> usize {
-        let mut bytes = [0; 4];
-        self.0.fill(&mut bytes);
-        u32::from_le_bytes(bytes) as usize % end
-    }
-
-    fn percent(&mut self, chance: usize) -> bool {
-        self.below(100) < chance
-    }
-
-    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())].clone()
-    }
 }
 
 /// Most events concern one repository, one tag and one mirror.
