@@ -192,10 +192,15 @@ impl Darner {
 
     /// Starts the process again with the same settings, after it has ended.
     pub async fn restart(&mut self) -> Result<()> {
+        self.restart_by(command()?).await
+    }
+
+    /// As [`Darner::restart`], with a command that is followed by the subcommand.
+    pub async fn restart_by(&mut self, command: Command) -> Result<()> {
         ensure!(!self.process.is_running(), "{} is still running", self.name);
         self.starts += 1;
         self.process = spawn(
-            command()?,
+            command,
             &self.directory,
             &self.name,
             &self.subcommand,

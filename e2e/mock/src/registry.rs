@@ -112,6 +112,16 @@ impl RegistryContent {
         self.change(repository, |known| known.tags.insert(tag.into(), digest));
     }
 
+    /// Removes a tag. Its manifest stays.
+    pub fn untag(&self, repository: &str, tag: &str) {
+        self.change(repository, |known| known.tags.remove(tag));
+    }
+
+    /// Removes a blob or a manifest. Tags of that manifest are then missing too.
+    pub fn delete(&self, repository: &str, digest: &Digest) {
+        self.change(repository, |known| known.content.remove(digest));
+    }
+
     /// Adds an image with one layer of `size` bytes, under the tag `v1`.
     pub fn image(&self, repository: &str, size: usize) -> MockImage {
         let layer_bytes: Bytes = (0..size).map(|n| (n * 7 % 251) as u8).collect();

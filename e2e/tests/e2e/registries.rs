@@ -1,5 +1,6 @@
 //! Registries of every kind, and the ways to them.
 
+mod aged;
 mod clouds;
 mod comparison;
 mod environments;

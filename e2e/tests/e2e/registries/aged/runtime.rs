@@ -1,0 +1,147 @@
+//! A simulated container runtime. Like a real one, it requests only the content that it lacks.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::http::{TestClient, WRONG_BYTES};
+use darner_e2e::data::image::{TestBlob, TestImage};
+use darner_mock::RegistryContent;
+use darner_proto::digest::Digest;
+
+use super::event::{DrawnName, RuntimeKind};
+
+/// The default one has no content and no folder.
+#[derive(Default)]
+pub(super) struct AgingRuntime {
+    /// containerd's content folder.
+    folder: Option<PathBuf>,
+    discards_layers: bool,
+    /// Also the layers that are only left unpacked.
+    content: HashSet<Digest>,
+    /// Each file of the folder, with each repository that lists it.
+    labels: BTreeSet<(Digest, String)>,
+    names: BTreeMap<String, Digest>,
+}
+
+impl AgingRuntime {
+    pub(super) fn new(kind: RuntimeKind, folder: PathBuf) -> Result<Self> {
+        if kind == RuntimeKind::Docker {
+            return Ok(Self::default());
+        }
+        for part in ["blobs/sha256", "ingest"] {
+            fs::create_dir_all(folder.join(part))?;
+        }
+        Ok(Self {
+            folder: Some(folder),
+            discards_layers: kind == RuntimeKind::DiscardingContainerd,
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn folder(&self) -> Option<&Path> {
+        self.folder.as_deref()
+    }
+
+    pub(super) async fn pull(
+        &mut self,
+        client: &TestClient,
+        name: DrawnName,
+        image: &TestImage,
+    ) -> Result<()> {
+        let repository = &image.repository;
+        let (client, head) = client.resolve(repository, &reference(name, image)).await?;
+        ensure!(head.status == 200, "HEAD of the manifest: {}", head.status);
+        let (found, expected) = (head.header("docker-content-digest")?, image.digest);
+        ensure!(
+            found == expected.to_string(),
+            "the name resolves to {found}, not {expected}"
+        );
+        for (kind, blobs) in [("manifests", &image.manifests), ("blobs", &image.blobs)] {
+            for blob in blobs {
+                if self.content.contains(&blob.digest) {
+                    continue;
+                }
+                let path = format!("{repository}/{kind}/{}", blob.digest);
+                let answer = client.get(&path).await?;
+                let body = || String::from_utf8_lossy(&answer.body);
+                let status = answer.status;
+                ensure!(status == 200, "GET {path}: {status} {}", body());
+                ensure!(blob.digest.matches(&answer.body), "{path}: {WRONG_BYTES}");
+                self.keep(blob, &answer.body)?;
+            }
+        }
+        self.label(name, image);
+        Ok(())
+    }
+
+    /// Takes an image from the registry, as before the mirror's install.
+    pub(super) fn pull_directly(
+        &mut self,
+        registry: &RegistryContent,
+        name: DrawnName,
+        image: &TestImage,
+    ) -> Result<()> {
+        for blob in image.manifests.iter().chain(&image.blobs) {
+            let bytes = registry.get(&image.repository, &blob.digest);
+            self.keep(blob, &bytes.context("the registry lacks a blob")?)?;
+        }
+        self.label(name, image);
+        Ok(())
+    }
+
+    /// Writes what `darner setup runtime-images` finds before each start of a mirror.
+    pub(super) fn list_images(&self, data_dir: &Path) -> Result<()> {
+        if self.folder.is_none() {
+            return Ok(());
+        }
+        let labels = self.labels.iter();
+        let labels = labels.map(|(digest, repository)| format!("{digest} {repository}\n"));
+        let names = self.names.iter();
+        let names = names.map(|(name, digest)| format!("image {digest} {name}\n"));
+        let list: String = labels.chain(names).collect();
+        Ok(fs::write(data_dir.join("runtime-images"), list)?)
+    }
+
+    fn keep(&mut self, blob: &TestBlob, bytes: &[u8]) -> Result<()> {
+        self.content.insert(blob.digest);
+        if let Some(folder) = self.folder().filter(|_| !self.discards(blob)) {
+            let arriving = folder.join("ingest/data");
+            fs::write(&arriving, bytes)?;
+            fs::rename(
+                arriving,
+                folder.join("blobs/sha256").join(blob.digest.hex()),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn discards(&self, blob: &TestBlob) -> bool {
+        self.discards_layers && blob.media_type.contains(".layer.")
+    }
+
+    fn label(&mut self, name: DrawnName, image: &TestImage) {
+        let repository = name.image.repository();
+        for blob in image.manifests.iter().chain(&image.blobs) {
+            if !self.discards(blob) {
+                self.labels.insert((blob.digest, repository.to_string()));
+            }
+        }
+        // The CRI plugin names every image by its digest too.
+        let by_digest = image.digest_reference(repository.registry);
+        let by_tag = (!name.is_digest).then(|| image.reference(repository.registry));
+        for name in by_tag.into_iter().chain([by_digest]) {
+            self.names.insert(name, image.digest);
+        }
+    }
+}
+
+/// The last part of the manifest's path.
+pub(super) fn reference(name: DrawnName, image: &TestImage) -> String {
+    if name.is_digest {
+        image.digest.to_string()
+    } else {
+        image.tag.clone()
+    }
+}
