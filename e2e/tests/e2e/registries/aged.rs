@@ -4,13 +4,13 @@
 //! That includes a node that joins during the outage, and mirrors that restart in it. A tag resolves to the digest that the
 //! registry last named for a client's pull. Private content is never served, nor what the registry has refused or deleted once
 //! a pull or a renewal could have seen that. A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each
-//! name; without seeds, for each name and holder.
+//! name; without seeds, for each name and holder. The round that finds a withdrawal may cost more.
 //!
 //! A seed draws a [`history`] of two weeks, and the [`model`] adds what is expected. [`replay`] carries it out on real
 //! processes with a fake clock.
 //!
 //! A history takes over a minute, so there is one for every fifty of `DARNER_RANDOM_RUNS`. `DARNER_RANDOM_SEED` runs one seed
-//! alone, and `DARNER_LOG` is the nodes' log filter.
+//! alone.
 
 mod event;
 mod history;
@@ -37,24 +37,6 @@ const TOPOLOGIES: [Topology; 3] = [
     Topology::WithoutServers,
 ];
 const RUNS_PER_HISTORY: u64 = 50;
-
-#[test]
-#[ignore = "./test extended: needs faketime"]
-fn held_images_outlast_an_outage_with_a_seed() -> Result<()> {
-    run_histories(Topology::WithSeed)
-}
-
-#[test]
-#[ignore = "./test extended: needs faketime"]
-fn held_images_outlast_an_outage_without_seeds() -> Result<()> {
-    run_histories(Topology::WithoutSeeds)
-}
-
-#[test]
-#[ignore = "./test extended: needs faketime"]
-fn held_images_outlast_an_outage_without_servers() -> Result<()> {
-    run_histories(Topology::WithoutServers)
-}
 
 fn run_histories(topology: Topology) -> Result<()> {
     let runs = machine::number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(0);
@@ -94,4 +76,27 @@ async fn run_history(scene: &Scene, seed: u64, topology: Topology) -> Result<()>
         "{story}{failures} failures with DARNER_RANDOM_SEED={seed} ({topology:?})"
     );
     Ok(())
+}
+
+/// On a busy machine, nodes miss their deadlines for the records of peers.
+mod timed {
+    use super::*;
+
+    #[test]
+    #[ignore = "./test extended: needs faketime"]
+    fn held_images_outlast_an_outage_with_a_seed() -> Result<()> {
+        run_histories(Topology::WithSeed)
+    }
+
+    #[test]
+    #[ignore = "./test extended: needs faketime"]
+    fn held_images_outlast_an_outage_without_seeds() -> Result<()> {
+        run_histories(Topology::WithoutSeeds)
+    }
+
+    #[test]
+    #[ignore = "./test extended: needs faketime"]
+    fn held_images_outlast_an_outage_without_servers() -> Result<()> {
+        run_histories(Topology::WithoutServers)
+    }
 }

@@ -95,6 +95,7 @@ pub(super) enum Expectation {
 #[derive(Debug, Clone)]
 pub(super) struct RenewalRound {
     pub(super) due: Vec<DrawnTag>,
+    /// For manifests. The cost is not checked for a repository that is missing here.
     pub(super) max_heads: BTreeMap<DrawnRepository, usize>,
 }
 

@@ -35,6 +35,7 @@ pub(super) struct ClusterModel {
 #[derive(Debug)]
 struct KnownWithdrawal {
     withdrawal: Withdrawal,
+    at_hour: u64,
     /// From this hour on, no record from before the withdrawal is valid.
     expired_at: Option<u64>,
     /// The nodes whose pull or renewal the registry has refused.
@@ -118,6 +119,7 @@ impl ClusterModel {
     fn withdraw(&mut self, withdrawal: Withdrawal) {
         let mut known = KnownWithdrawal {
             withdrawal,
+            at_hour: self.hours,
             expired_at: Some(self.hours + STALE_HOURS + 1),
             witnesses: BTreeSet::new(),
         };
@@ -188,6 +190,16 @@ impl ClusterModel {
         let mut max_heads: BTreeMap<_, _> = repositories.collect();
         for name in names {
             *max_heads.entry(name.image.repository()).or_default() += HEADS_PER_NAME;
+        }
+        // The first refusal of a name has the owners check it again, which is no renewal.
+        let recent = self
+            .withdrawals
+            .iter()
+            .filter(|it| it.at_hour == self.hours);
+        for known in recent {
+            for name in self.pulled.iter().filter(|name| known.covers(**name)) {
+                max_heads.remove(&name.image.repository());
+            }
         }
         let mut due = self.expectations();
         due.retain(|(name, expected)| !name.is_digest && *expected == Expectation::Served);

@@ -17,6 +17,8 @@ use super::runtime::AgingRuntime;
 
 /// Has room for all images of a history, except the filler.
 pub(super) const SMALL_STORE: usize = 4 << 20;
+/// Shows each renewal, also one that a seed answers from its records.
+const LOG_FILTER: &str = "info,darner_mirror_content::renewals=debug,darner_mirror_resolve=debug";
 
 pub(super) struct AgingNodes<'a> {
     scene: &'a Scene,
@@ -168,6 +170,10 @@ impl<'a> AgingNodes<'a> {
         blobs.all(|blob| self.scene.path(&folder).join(blob.digest.hex()).exists())
     }
 
+    pub(super) fn logged_bytes(&self) -> usize {
+        self.members().map(|member| member.output().len()).sum()
+    }
+
     fn members(&self) -> impl Iterator<Item = &Darner> {
         let mirrors = self.mirrors.values().map(|(mirror, _)| mirror);
         self.seed.iter().chain(mirrors)
@@ -189,9 +195,7 @@ impl<'a> AgingNodes<'a> {
                 .upstream(registry, url)
                 .of_upstream("public_registry", *registry == HUB);
         }
-        if let Some(filter) = machine::setting("DARNER_LOG") {
-            settings = settings.set("log.filter", filter);
-        }
+        settings = settings.set("log.filter", LOG_FILTER);
         if let Some((manager, _)) = &self.servers {
             let settings = settings.set("mirror.role", role);
             return cluster::member_settings(self.scene, manager, settings, role);

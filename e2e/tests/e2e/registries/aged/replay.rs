@@ -26,20 +26,20 @@ const LAYER_SIZE: usize = 40 << 10;
 const FILLER_LAYERS: usize = 6;
 const HOUR: Duration = Duration::from_secs(3600);
 const SOME_MINUTES: Duration = Duration::from_secs(15 * 60);
-/// The nodes have finished their background work when the registries have had no request for this long.
+/// The nodes have finished their background work when they have sent no request and logged nothing for this long.
 const QUIET: Duration = Duration::from_millis(700);
 /// For the next request, while a due tag has not been renewed. A missing renewal fails only the pulls that need it.
 const RENEWAL_WAIT: Duration = Duration::from_secs(5);
 /// A request without a response counts as withheld after this long. An owner's stale answer comes sooner.
 const WITHHELD_AFTER: Duration = Duration::from_secs(10);
-const CONCURRENT_PULLS: usize = 12;
+const CONCURRENT_PULLS: usize = 4;
 
 pub(super) struct HistoryReplay<'a> {
     scene: &'a Scene,
     nodes: AgingNodes<'a>,
     registries: BTreeMap<&'static str, FailingRegistry>,
     images: BTreeMap<DrawnImage, TestImage>,
-    /// Nothing has happened since the registries were last quiet.
+    /// Nothing has happened since the nodes were last quiet.
     is_quiet: bool,
 }
 
@@ -191,7 +191,8 @@ impl<'a> HistoryReplay<'a> {
     async fn until_quiet(&self, due: &[DrawnTag]) -> Result<()> {
         let (started, mut last) = (Instant::now(), (0, Instant::now()));
         loop {
-            let count = self.registries.values().map(|it| it.requests().len()).sum();
+            let requests = self.registries.values().map(|it| it.requests().len());
+            let count = requests.sum::<usize>() + self.nodes.logged_bytes();
             if count != last.0 {
                 last = (count, Instant::now());
             }
@@ -201,9 +202,9 @@ impl<'a> HistoryReplay<'a> {
             }
             ensure!(
                 started.elapsed() < WAIT_LIMIT,
-                "the registries still get requests after {WAIT_LIMIT:?}"
+                "the nodes are still busy after {WAIT_LIMIT:?}"
             );
-            sleep(QUIET / 8).await;
+            sleep(QUIET / 4).await;
         }
     }
 
@@ -218,7 +219,7 @@ impl<'a> HistoryReplay<'a> {
         for (repository, max_heads) in &round.max_heads {
             let requests = self.requests_about(*repository);
             let (heads, gets): (Vec<_>, Vec<_>) = requests.iter().partition(|it| it.is_head());
-            for get in gets.iter().filter(|it| it.is_manifest()) {
+            for get in gets {
                 violations.push(format!("a renewal has sent GET {}", get.path));
             }
             if heads.len() > *max_heads {
@@ -231,11 +232,13 @@ impl<'a> HistoryReplay<'a> {
         violations
     }
 
-    /// Leaves out the requests that only fetch a challenge.
+    /// The requests for manifests, except those that only fetch a challenge.
     fn requests_about(&self, repository: DrawnRepository) -> Vec<MockRequest> {
         let (mut requests, name) = (self.registry(repository).requests(), repository.name());
         requests.retain(|it| {
-            repository_of(it) == Some(&name) && !it.header("authorization").is_empty()
+            it.is_manifest()
+                && repository_of(it) == Some(&name)
+                && !it.header("authorization").is_empty()
         });
         requests
     }
