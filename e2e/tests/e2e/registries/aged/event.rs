@@ -34,7 +34,7 @@ pub(super) struct DrawnImage {
     pub(super) number: usize,
     /// Images with the same number share their base layer.
     pub(super) base: usize,
-    /// The image is larger than a small store, and the runtime removes it right after the pull.
+    /// The image takes a quarter of a small store, and the runtime removes it right after the pull.
     pub(super) is_filler: bool,
 }
 
@@ -113,10 +113,12 @@ pub(super) enum AgingEvent {
     Pull(DrawnNode, DrawnName),
     PullWithLogin(DrawnNode, DrawnName),
     RefusedPull(DrawnNode, DrawnName),
+    /// The node must have evicted content by now.
+    StoreOverflows(DrawnNode),
     /// Long enough for every name to be due for renewal.
     HoursPass(u64, RenewalRound),
-    /// Long enough for every cached answer and token to expire.
-    MinutesPass,
+    /// Cached answers and tokens expire, and every node looks for due names.
+    AnHourPasses,
     /// The failure of each of the [`REGISTRIES`], from now on.
     Outage([OutageKind; 2]),
     HoursPassInOutage(u64),
@@ -210,7 +212,8 @@ impl fmt::Display for AgingEvent {
             Self::HoursPass(hours, _) | Self::HoursPassInOutage(hours) => {
                 write!(out, "{hours} hours pass")
             }
-            Self::MinutesPass => write!(out, "some minutes pass"),
+            Self::StoreOverflows(node) => write!(out, "the store of {node} overflows"),
+            Self::AnHourPasses => write!(out, "an hour passes"),
             Self::Outage([hub, company]) => {
                 write!(out, "outage: {HUB} {hub:?}, {COMPANY} {company:?}")
             }

@@ -13,12 +13,16 @@ use super::model::ClusterModel;
 
 const HISTORY_HOURS: u64 = 14 * 24;
 /// A real clock passes every hour. A step of the fake one must leave a round of renewals within `tag_stale`.
-const STEP_HOURS: [u64; 5] = [7, 18, 20, 20, 20];
+const STEP_HOURS: [u64; 4] = [SHORT_STEP_HOURS, 20, 20, 20];
+/// The last step is this short. As with a real clock, the round before it then still covers the outage.
+const SHORT_STEP_HOURS: u64 = 7;
 /// Names are then due for renewal, and still within `tag_stale`.
 const OUTAGE_HOURS: u64 = 8;
 /// The base layers that any image may have.
 const COMMON_BASES: usize = 2;
 const FIRST_DEPLOYMENTS: usize = 6;
+/// More than a small store has room for.
+const FILLERS: usize = 5;
 const RUNTIMES: [RuntimeKind; 3] = [
     RuntimeKind::Containerd,
     RuntimeKind::DiscardingContainerd,
@@ -61,6 +65,7 @@ pub(super) fn draw(seed: u64, topology: Topology) -> Vec<AgingEvent> {
         model: ClusterModel::new(topology),
         events: Vec::new(),
         changing: Vec::new(),
+        steps_left: 0,
         last_node: 0,
         last_number: COMMON_BASES,
     };
@@ -77,6 +82,7 @@ struct AgingDrawing {
     events: Vec<AgingEvent>,
     /// The tags that may move or be withdrawn. The others keep what their episode has set up until the outage.
     changing: Vec<DrawnTag>,
+    steps_left: u64,
     last_node: usize,
     /// Repositories, tags, images and bases share one sequence of numbers.
     last_number: usize,
@@ -98,16 +104,17 @@ impl AgingDrawing {
             }
         }
         (0..FIRST_DEPLOYMENTS).for_each(|_| self.deploy());
-        self.pass_hours();
+        self.pass_hours(SHORT_STEP_HOURS);
     }
 
     fn age(&mut self) {
         let mut episodes = EPISODES.to_vec();
         let mean_step = STEP_HOURS.iter().sum::<u64>() / STEP_HOURS.len() as u64;
-        episodes.extend((0..HISTORY_HOURS / mean_step).map(|_| Self::pass_hours as Episode));
+        self.steps_left = HISTORY_HOURS / mean_step;
+        episodes.extend((0..self.steps_left).map(|_| Self::take_step as Episode));
         self.random.shuffle(&mut episodes);
         episodes.iter().for_each(|episode| episode(self));
-        self.add(AgingEvent::MinutesPass);
+        self.add(AgingEvent::AnHourPasses);
     }
 
     /// The outage changes its kind once, and a new node joins in each part. Seeds in a row go through all kinds.
@@ -183,7 +190,7 @@ impl AgingDrawing {
                 self.add(AgingEvent::Pull(node, image.by_tag()));
             }
         }
-        self.add(AgingEvent::MinutesPass);
+        self.add(AgingEvent::AnHourPasses);
         self.add(AgingEvent::Leave(passing));
     }
 
@@ -205,16 +212,20 @@ impl AgingDrawing {
         };
         let running = self.push_to_new_repository(None, None);
         self.add(AgingEvent::Pull(node, running.by_tag()));
-        self.add(AgingEvent::MinutesPass);
+        self.add(AgingEvent::AnHourPasses);
         let repository = self.new_repository(None);
-        let filler = DrawnImage {
-            tag: self.new_tag(repository),
-            number: self.number(),
-            base: 0,
-            is_filler: true,
-        };
-        self.add(AgingEvent::Push(filler));
-        self.add(AgingEvent::Pull(node, filler.by_tag()));
+        // One at a time, since running downloads may evict anything.
+        for _ in 0..FILLERS {
+            let filler = DrawnImage {
+                tag: self.new_tag(repository),
+                number: self.number(),
+                base: 0,
+                is_filler: true,
+            };
+            self.add(AgingEvent::Push(filler));
+            self.add(AgingEvent::Pull(node, filler.by_tag()));
+        }
+        self.add(AgingEvent::StoreOverflows(node));
     }
 
     fn delete_tag(&mut self) {
@@ -278,7 +289,7 @@ impl AgingDrawing {
         }
         self.add(AgingEvent::ReplaceSeed);
         // The new seed learns the tags from the mirrors' renewals.
-        self.pass_hours();
+        self.pass_hours(SHORT_STEP_HOURS);
     }
 
     fn restart_all(&mut self) {
@@ -290,8 +301,16 @@ impl AgingDrawing {
         }
     }
 
-    fn pass_hours(&mut self) {
-        let hours = self.random.pick(&STEP_HOURS);
+    fn take_step(&mut self) {
+        self.steps_left -= 1;
+        let hours = match self.steps_left {
+            0 => SHORT_STEP_HOURS,
+            _ => self.random.pick(&STEP_HOURS),
+        };
+        self.pass_hours(hours);
+    }
+
+    fn pass_hours(&mut self, hours: u64) {
         self.add(AgingEvent::HoursPass(hours, self.model.next_round()));
     }
 

@@ -101,7 +101,8 @@ impl ClusterModel {
             AgingEvent::HoursPassInOutage(hours) => self.hours += hours,
             AgingEvent::Restart(_)
             | AgingEvent::RestartSeed
-            | AgingEvent::MinutesPass
+            | AgingEvent::StoreOverflows(_)
+            | AgingEvent::AnHourPasses
             | AgingEvent::Outage(_)
             | AgingEvent::Check(..) => {}
         }

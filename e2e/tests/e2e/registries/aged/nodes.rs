@@ -15,7 +15,7 @@ use darner_e2e::scene::Scene;
 use super::event::{DrawnNode, HUB, RuntimeKind, Topology};
 use super::runtime::AgingRuntime;
 
-/// Has room for all images of a history, except the filler.
+/// Has room for all images of a history, except the fillers.
 pub(super) const SMALL_STORE: usize = 4 << 20;
 /// Shows each renewal, also one that a seed answers from its records.
 const LOG_FILTER: &str = "info,darner_mirror_content::renewals=debug,darner_mirror_resolve=debug";

@@ -23,9 +23,8 @@ use super::runtime::{AgingRuntime, reference};
 
 /// Large enough to be shared if it is private.
 const LAYER_SIZE: usize = 40 << 10;
-const FILLER_LAYERS: usize = 6;
 const HOUR: Duration = Duration::from_secs(3600);
-const SOME_MINUTES: Duration = Duration::from_secs(15 * 60);
+const OVER_AN_HOUR: Duration = Duration::from_secs(65 * 60);
 /// The nodes have finished their background work when they have sent no request and logged nothing for this long.
 const QUIET: Duration = Duration::from_millis(700);
 /// For the next request, while a due tag has not been renewed. A missing renewal fails only the pulls that need it.
@@ -74,18 +73,21 @@ impl<'a> HistoryReplay<'a> {
             AgingEvent::Restart(node) => self.nodes.restart(node).await?,
             AgingEvent::RestartSeed => self.nodes.restart_seed().await?,
             AgingEvent::ReplaceSeed => self.nodes.replace_seed().await?,
-            AgingEvent::Pull(node, name) if name.image.is_filler => self.fill(node, name).await?,
+            AgingEvent::Pull(node, name) if name.image.is_filler => {
+                self.pull_whole(node, name).await?
+            }
             AgingEvent::Pull(node, name) => self.pull(node, name, None).await?,
             AgingEvent::PullWithLogin(node, name) => {
                 self.pull(node, name, Some(MEMBER_TOKEN)).await?;
             }
             AgingEvent::RefusedPull(node, name) => self.check_withheld(node, name, false).await?,
+            AgingEvent::StoreOverflows(node) => self.until_evicted(node).await?,
             AgingEvent::HoursPass(hours, ref round) => {
                 let hours = HOUR * u32::try_from(hours)?;
                 self.pass(hours, was_quiet, &round.due).await?;
                 return Ok(self.excess_requests(round));
             }
-            AgingEvent::MinutesPass => self.pass(SOME_MINUTES, was_quiet, &[]).await?,
+            AgingEvent::AnHourPasses => self.pass(OVER_AN_HOUR, was_quiet, &[]).await?,
             AgingEvent::HoursPassInOutage(hours) => {
                 self.pass(HOUR * u32::try_from(hours)?, true, &[]).await?;
             }
@@ -104,13 +106,12 @@ impl<'a> HistoryReplay<'a> {
     }
 
     fn push(&mut self, image: DrawnImage) {
-        let own = |part, size| GeneratedLayer::file(&format!("{}-{part}", image.number), size);
+        let own = |size| GeneratedLayer::file(&format!("image-{}", image.number), size);
         let layers = if image.is_filler {
-            let parts = 0..FILLER_LAYERS;
-            parts.map(|part| own(part, SMALL_STORE / 4)).collect()
+            vec![own(SMALL_STORE / 4)]
         } else {
             let base = GeneratedLayer::file(&format!("base-{}", image.base), LAYER_SIZE);
-            vec![base, own(0, LAYER_SIZE)]
+            vec![base, own(LAYER_SIZE)]
         };
         let (repository, tag) = (image.repository(), image.tag.name());
         let content = &self.registry(repository).content;
@@ -157,8 +158,7 @@ impl<'a> HistoryReplay<'a> {
         runtime.pull(&client, name, &self.images[&name.image]).await
     }
 
-    async fn fill(&self, node: DrawnNode, name: DrawnName) -> Result<()> {
-        self.pull_whole(node, name).await?;
+    async fn until_evicted(&self, node: DrawnNode) -> Result<()> {
         wait::until("the store to evict content", async || {
             let metrics = self.nodes.mirror(node).ok()?.metrics().await.ok()?;
             (metrics.sum("darner_store_evictions_total", "") > 0.0).then_some(())
@@ -190,21 +190,24 @@ impl<'a> HistoryReplay<'a> {
 
     async fn until_quiet(&self, due: &[DrawnTag]) -> Result<()> {
         let (started, mut last) = (Instant::now(), (0, Instant::now()));
+        let mut quiet = QUIET;
         loop {
             let requests = self.registries.values().map(|it| it.requests().len());
             let count = requests.sum::<usize>() + self.nodes.logged_bytes();
             if count != last.0 {
+                // On a busy machine, the pauses within a round are longer.
+                quiet = (2 * last.1.elapsed()).clamp(quiet, RENEWAL_WAIT);
                 last = (count, Instant::now());
             }
             let is_renewed = due.iter().all(|tag| self.was_asked(*tag));
-            if last.1.elapsed() >= if is_renewed { QUIET } else { RENEWAL_WAIT } {
+            if last.1.elapsed() >= if is_renewed { quiet } else { RENEWAL_WAIT } {
                 return Ok(());
             }
             ensure!(
                 started.elapsed() < WAIT_LIMIT,
                 "the nodes are still busy after {WAIT_LIMIT:?}"
             );
-            sleep(QUIET / 4).await;
+            sleep(QUIET / 7).await;
         }
     }
 
