@@ -18,6 +18,7 @@ import full_disks
 import giving_way
 import helm_versions
 import model_pods
+import outage
 import platforms
 import relay
 import starts
@@ -522,7 +523,7 @@ def last_release(cluster: Cluster) -> None:
     own.parent.rmdir()
 
 
-scenes += [helm_versions.helm_versions, without_registry.imports, relay.relay, build_pods.build_pods]
+scenes += [helm_versions.helm_versions, outage.outage, without_registry.imports, relay.relay, build_pods.build_pods]
 scenes += platforms.SCENES + fast_unpack.SCENES
 scenes += starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
 

@@ -33,6 +33,22 @@ def ctr(node: Node, *command: str) -> None:
     node.run("ctr", "--namespace=k8s.io", "images", *command)
 
 
+def export_node_images(node: Node) -> bytes:
+    """An archive of the images that a node needs before its mirror runs."""
+    ctr(node, "export", "/var/log/own.tar", f"{IMAGE}:{TAG}", PAUSE)
+    return (node.disk / "var/log/own.tar").read_bytes()
+
+
+def add_node_with(cluster: Cluster, archive: bytes) -> Node:
+    """Adds a node, and gives its containerd the images of the archive."""
+    node = cluster.add_node()
+    (node.disk / "var/log").mkdir(parents=True, exist_ok=True)
+    (node.disk / "var/log/own.tar").write_bytes(archive)
+    wait_for("the new node", TIMEOUT, lambda: node.name in run("kubectl", "get", "nodes"))
+    ctr(node, "import", "/var/log/own.tar")
+    return node
+
+
 def started_on(cluster: Cluster) -> bool:
     pods = json.loads(run("kubectl", "get", "pods", "--selector=app=imported", "--output=json"))["items"]
     running = {it["spec"]["nodeName"] for it in pods if it["status"]["phase"] == "Running"}
@@ -48,8 +64,7 @@ def imports(cluster: Cluster) -> None:
     mirror += (f"--field-selector=spec.nodeName={importer.name}",)
     pod = wait_for("the importer's mirror", TIMEOUT, lambda: kubectl(*mirror).strip())
     kubectl("wait", pod, "--for=condition=Ready", f"--timeout={TIMEOUT}s")
-    ctr(importer, "export", "/var/log/own.tar", f"{IMAGE}:{TAG}", PAUSE)
-    own = (importer.disk / "var/log/own.tar").read_bytes()
+    own = export_node_images(importer)
     # This leaves the image's layout in PLACE.
     cluster.push("registry.example.com/scratch:1", 20)
     cluster.registry.kill()
@@ -67,11 +82,7 @@ def imports(cluster: Cluster) -> None:
         wait_for("the imported image on all nodes", TIMEOUT, lambda: started_on(cluster))
 
         cluster.remove_node(importer)
-        new = cluster.add_node()
-        (new.disk / "var/log").mkdir(parents=True, exist_ok=True)
-        (new.disk / "var/log/own.tar").write_bytes(own)
-        wait_for("the new node", TIMEOUT, lambda: new.name in run("kubectl", "get", "nodes"))
-        ctr(new, "import", "/var/log/own.tar")
+        new = add_node_with(cluster, own)
         wait_for("the imported image on the new node", TIMEOUT, lambda: started_on(cluster))
     finally:
         cluster.start_registry()
