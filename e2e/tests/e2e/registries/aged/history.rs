@@ -21,8 +21,9 @@ const OUTAGE_HOURS: u64 = 8;
 /// The base layers that any image may have.
 const COMMON_BASES: usize = 2;
 const FIRST_DEPLOYMENTS: usize = 6;
-/// More than a small store has room for.
-const FILLERS: usize = 5;
+/// A small store has room for this many.
+const FITTING_FILLERS: usize = 3;
+const FILLERS: usize = FITTING_FILLERS + 2;
 const RUNTIMES: [RuntimeKind; 3] = [
     RuntimeKind::Containerd,
     RuntimeKind::DiscardingContainerd,
@@ -212,10 +213,13 @@ impl AgingDrawing {
         };
         let running = self.push_to_new_repository(None, None);
         self.add(AgingEvent::Pull(node, running.by_tag()));
-        self.add(AgingEvent::AnHourPasses);
         let repository = self.new_repository(None);
         // One at a time, since running downloads may evict anything.
-        for _ in 0..FILLERS {
+        for index in 0..FILLERS {
+            // A store passes content through, if it would have to evict what was just pulled.
+            if index % FITTING_FILLERS == 0 {
+                self.add(AgingEvent::AnHourPasses);
+            }
             let filler = DrawnImage {
                 tag: self.new_tag(repository),
                 number: self.number(),
