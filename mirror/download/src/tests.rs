@@ -139,7 +139,15 @@ async fn a_read_ends_after_the_arrival_of_pieces_that_another_transfer_has_writt
         context.send(DownloadEvent::ReadPiece { index: 0 }).await;
         drop(other_transfer);
     };
-    let read = read::read(context.clone(), 1, 0..1, Vec::new(), false, false);
+    let request = read::ReadRequest {
+        read: 1,
+        pieces: 0..1,
+        is_additional: false,
+        is_parallel: false,
+        is_plain: false,
+        orders: tokio::sync::watch::channel(None).1,
+    };
+    let read = read::read(context.clone(), request, Vec::new());
     tokio::join!(announce, read);
     let mut events = std::iter::from_fn(|| inbox.events.try_recv().ok());
     assert!(events.any(|event| matches!(event, DownloadEvent::ReadPiece { .. })));
