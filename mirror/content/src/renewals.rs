@@ -69,7 +69,10 @@ impl ContentService {
                     self.keep_proofs(repository, &target);
                 }
                 // The image may be gone with its tag, or still run by digest.
-                RenewalOutcome::Refused if matches!(name.reference, Reference::Tag(_)) => {
+                RenewalOutcome::Refused
+                    if matches!(name.reference, Reference::Tag(_))
+                        && resolver.withdrawn_at(repository, None).is_none() =>
+                {
                     let by_digest = HeldName {
                         reference: Reference::Digest(name.digest),
                         ..name.clone()
