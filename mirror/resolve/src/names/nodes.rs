@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use darner_mirror_swarm::{Peers, SwarmHandle};
-use darner_mirror_upstream::RequestBudget;
+use darner_mirror_upstream::{RegistryReach, RequestBudget};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key, tag_key};
 use darner_proto::name::{Reference, Repository};
@@ -148,7 +148,12 @@ impl OtherNodes {
             Some(own) if digest_of(target).is_some() => Some(own),
             // A client of another node may have pulled the tag after it moved. Each answer is recorded as it arrives.
             Some(_) => {
-                let _ = timeout(timeouts::NEWER_RECORD, of_holders).await;
+                let upstream = self.records.upstream(repository);
+                let limit = match upstream.map(|it| it.status(None).reach) {
+                    Some(RegistryReach::Hanging) => timeouts::NEWER_RECORD,
+                    _ => timeouts::HELD_RECORD,
+                };
+                let _ = timeout(limit, of_holders).await;
                 held().await
             }
             None => match of_holders.await {
