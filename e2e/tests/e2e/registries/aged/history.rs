@@ -31,8 +31,8 @@ const RUNTIMES: [RuntimeKind; 3] = [
 ];
 const OUTAGES: [OutageKind; 8] = [
     OutageKind::NoRoute,
-    OutageKind::Limits,
     OutageKind::RefusesEveryone,
+    OutageKind::Limits,
     OutageKind::Hangs,
     OutageKind::TokenServiceHangs,
     OutageKind::RefusesConnections,
@@ -122,12 +122,15 @@ impl AgingDrawing {
     fn fail(&mut self, seed: usize) {
         let (restarts_in, lasts_in) = (self.random.below(2), self.random.below(2));
         for part in 0..2 {
-            let kind = |offset| OUTAGES[(2 * seed + part + offset) % OUTAGES.len()];
-            let of_company = match kind(5) {
-                OutageKind::RefusesEveryone => OutageKind::Unavailable,
+            let kind = |offset, may_refuse_everyone: bool| match OUTAGES
+                [(2 * seed + part + offset) % OUTAGES.len()]
+            {
+                OutageKind::RefusesEveryone if !may_refuse_everyone => OutageKind::Unavailable,
                 other => other,
             };
-            self.add(AgingEvent::Outage([kind(0), of_company]));
+            // Without a seed, a new node knows no second public repository that it can trust, and believes the refusal.
+            let of_hub = kind(0, self.topology == Topology::WithSeed);
+            self.add(AgingEvent::Outage([of_hub, kind(5, false)]));
             if part == lasts_in {
                 self.add(AgingEvent::HoursPassInOutage(OUTAGE_HOURS));
             }
