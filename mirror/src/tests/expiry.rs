@@ -115,9 +115,10 @@ async fn pull(storage: LayerStorage, has_login: bool) -> (usize, usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_login_of_a_waiting_client_renews_its_token() {
-    for storage in [LayerStorage::Registry, LayerStorage::ExpiringUrl] {
-        assert!(matches!(pull(storage, true).await, (2.., 1..)));
-    }
+    assert!(matches!(
+        pull(LayerStorage::ExpiringUrl, true).await,
+        (2.., 1..)
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,8 +132,10 @@ async fn further_ranges_go_to_the_storage_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bare_token_without_a_storage_has_one_request() {
-    assert_eq!(pull(LayerStorage::Registry, false).await, (1, 0));
+async fn a_registry_without_a_storage_gets_one_request() {
+    for has_login in [true, false] {
+        assert_eq!(pull(LayerStorage::Registry, has_login).await, (1, 0));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
