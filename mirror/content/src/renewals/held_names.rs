@@ -136,7 +136,10 @@ fn names_of_images(
     let mut found = Vec::new();
     for record in &names.tags {
         let reference = Reference::Tag(record.tag.clone());
-        if withdrawn_at(reference.clone()).is_none() {
+        // An image outlives its deleted tag. But while the whole repository is refused, one of its names is enough to ask for.
+        if withdrawn_at(reference.clone()).is_none()
+            || store.withdrawn_at(repository, None).is_some()
+        {
             covered.insert(record.digest);
         }
         if referrers_subject(&record.tag).is_none() {
