@@ -3,7 +3,7 @@
 //! Only a member knows the name or address at which it reaches that host, and each of its requests states it. The manager
 //! and the scheduler put it into their responses, so members of every version get it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use darner_proto::id::{Host, HostId, Role, parse_address};
 use http::uri::Authority;
@@ -57,13 +57,21 @@ impl ColocatedRoles {
 
     pub fn for_caller_of<T>(&self, request: &tonic::Request<T>) -> CallerAddresses {
         match request.extensions().get() {
-            Some(RequestAuthority(authority)) => CallerAddresses {
-                roles: self.clone(),
-                host: authority.host().to_owned(),
-            },
-            None => CallerAddresses::default(),
+            Some(RequestAuthority(authority)) if !is_loopback(authority.host()) => {
+                CallerAddresses {
+                    roles: self.clone(),
+                    host: authority.host().to_owned(),
+                }
+            }
+            _ => CallerAddresses::default(),
         }
     }
+}
+
+/// A caller on another host reaches the manager at such an address through a tunnel, which carries no other port.
+fn is_loopback(host: &str) -> bool {
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
 }
 
 impl CallerAddresses {
@@ -131,7 +139,13 @@ mod tests {
         ] {
             assert_eq!(seen_at("m.test:3", up, own), ["a:1", "m.test:2", "b:1"]);
         }
-        for (authority, command) in [("m_1:3", up), ("m.test:3", ProcessCommand::Scheduler)] {
+        for (authority, command) in [
+            ("m_1:3", up),
+            ("127.0.0.1:3", up),
+            ("[::1]:3", up),
+            ("localhost:3", up),
+            ("m.test:3", ProcessCommand::Scheduler),
+        ] {
             assert_eq!(
                 seen_at(authority, command, &[wildcard]),
                 ["a:1", "a:2", "b:1"]
