@@ -647,8 +647,14 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
     let is_anonymous_check =
         |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
     let checks = pull.window().iter().filter(is_anonymous_check).count();
+    // A node that cannot find out in time whether the cluster holds the name asks `/v2/` whether the 404 is a gateway's.
+    let is_ping = |entry: &RegistryLogEntry| {
+        is_of_node(entry) && entry.request.is_none() && !entry.is_for_token
+    };
+    let has_checked_route =
+        last.step.reply.answer == HostAnswer::Refusal(404) && pull.window().iter().any(is_ping);
     let allowed = match last.step.request.wanted {
-        _ if !was_public && !pull.public_registry => 0,
+        _ if !was_public && !pull.public_registry => usize::from(has_checked_route),
         Wanted::Manifest(_) => ANONYMOUS_CHECKS_OF_DIGEST,
         Wanted::Tag(_) | Wanted::Blob(_) => ANONYMOUS_CHECKS,
     };
