@@ -4,7 +4,7 @@
 //! That includes a node that joins during the outage, and mirrors that restart in it. A tag resolves to the digest that the
 //! registry last named for a client's pull. Private content is never served, nor what the registry has refused or deleted once
 //! a pull or a renewal could have seen that. A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each
-//! name; without seeds, for each name and holder. The round that finds a withdrawal may cost more.
+//! name and holder, a seed included. The round that finds a withdrawal may cost more.
 //!
 //! A seed draws a [`history`] of two weeks, and the [`model`] adds what is expected. [`replay`] carries it out on real
 //! processes with a fake clock.

@@ -181,12 +181,9 @@ impl ClusterModel {
     }
 
     pub(super) fn next_round(&self) -> RenewalRound {
-        // A seed asks for all holders. Without one, each holder asks for itself.
-        let names: Vec<_> = if self.has_seed {
-            self.pulled.iter().collect()
-        } else {
-            self.held.iter().map(|(_, name)| name).collect()
-        };
+        // A holder asks for itself unless a seed gives it a recent answer. A seed that has just restarted may give none.
+        let of_seed = self.pulled.iter().filter(|_| self.has_seed);
+        let names = of_seed.chain(self.held.iter().map(|(_, name)| name));
         let repositories = self.pushed.keys().map(|tag| (tag.repository, 0));
         let mut max_heads: BTreeMap<_, _> = repositories.collect();
         for name in names {
