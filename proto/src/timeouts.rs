@@ -100,7 +100,7 @@ pub const OWNER_LOOKUP: Duration = millis(3000);
 pub const SLOW_REGISTRY: Duration = millis(5000);
 /// The same for a tag, while a probe shows that the whole registry hangs.
 pub const HANGING_REGISTRY: Duration = millis(750);
-/// For other nodes' newer records of a tag, in an outage in which this node has one of its own.
+/// For other nodes' newer records of a tag, if this node has its own and has already waited for a hanging registry.
 pub const NEWER_RECORD: Duration = millis(300);
 /// An owner answers within this time, if only to say that the registry has not answered yet.
 pub const OWNER_DEADLINE: Duration = millis(5500);

@@ -131,7 +131,7 @@ fn explanation(record: &PullRecord) -> String {
     )
 }
 
-/// Only a stale answer is news to a user whose pull has worked.
+/// Most reasons describe an ordinary pull, so only those of a stale answer get a text.
 fn resolution_text(resolution: &str) -> String {
     if !resolution.starts_with("stale_") {
         return String::new();
