@@ -26,6 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_mirror_content::outage::{OutageCover, RuntimeView};
 use darner_mirror_limits::runtime::SHARE_OF_FILES;
 use darner_mirror_resolve::access::links::PrivateLinks;
 use darner_mirror_resolve::names::public_horizon_ms;
@@ -122,7 +123,7 @@ impl RuntimeContent {
             origins,
             retention: LayerRetention::default(),
             has_scanned: false,
-            has_changed: false,
+            has_changed: true,
             not_public: Arc::default(),
             confirmed: Arc::default(),
             max_open: usize::try_from(max_open).unwrap_or(usize::MAX),
@@ -134,16 +135,24 @@ impl RuntimeContent {
         mut self,
         health: HealthPart,
         holdings: ReportedHoldings,
+        outage: OutageCover,
         shutdown: ProcessShutdown,
     ) {
         let mut last_problem = None;
         loop {
-            let holdings = holdings.clone();
+            let (holdings, outage) = (holdings.clone(), outage.clone());
             let scan = tokio::task::spawn_blocking(move || {
                 let outcome = self.scan(Instant::now());
                 holdings.set_runtime(match outcome {
-                    Ok(()) | Err(RuntimeFolderError::TooMany(_)) => self.list_images(),
-                    Err(_) => RuntimeImages::default(),
+                    Ok(()) | Err(RuntimeFolderError::TooMany(_)) => self.list_images(&outage),
+                    Err(_) => {
+                        // Forgets the files, which no request could read now.
+                        self.has_changed = true;
+                        if outage.runtime().has_folder() {
+                            outage.set_runtime(RuntimeView::default());
+                        }
+                        RuntimeImages::default()
+                    }
                 });
                 (self, outcome)
             });
@@ -175,12 +184,23 @@ impl RuntimeContent {
     }
 
     /// Also has the stores evict the content of these images last. Blocks.
-    fn list_images(&mut self) -> RuntimeImages {
+    fn list_images(&mut self, outage: &OutageCover) -> RuntimeImages {
         let images = self.inventory.list(&self.folder.blobs(), &self.files);
         if std::mem::take(&mut self.has_changed) {
             let contents = self.inventory.contents();
             self.stores()
                 .for_each(|store| store.set_in_use(contents.clone()));
+            let folder = (self.folder.blobs(), self.files.keys().copied().collect());
+            let (manifests, labels) = (
+                self.inventory.manifests.clone(),
+                self.origins.complete_labels.clone(),
+            );
+            outage.set_runtime(outage.runtime().updated(
+                folder,
+                manifests,
+                labels,
+                &self.origins.names,
+            ));
         }
         images
     }
@@ -240,6 +260,9 @@ impl RuntimeContent {
             let is_settled = now.duration_since(file.first_seen) >= SETTLED_AFTER;
             match (self.holder(digest), file.state) {
                 (_, RuntimeFileState::Corrupt) => {}
+                (_, RuntimeFileState::Unused) if is_public(digest) && self.is_hidden(digest) => {
+                    new.push(*digest)
+                }
                 (Some(store), _) if store.is_runtime_backed(digest) => open += 1,
                 (Some(_), _) if is_settled => duplicates.push(*digest),
                 (None, RuntimeFileState::Unused)
@@ -308,6 +331,12 @@ impl RuntimeContent {
         self.stores().find(|store| store.size_of(digest).is_some())
     }
 
+    /// Whether the public store lacks content that is proved public. A copy in the private store does not make up for that, since
+    /// only nodes with its key get it.
+    fn is_hidden(&self, digest: &Digest) -> bool {
+        self.public.size_of(digest).is_none() && self.public.senders(digest).has_registry()
+    }
+
     /// The registries from whose private repositories the runtime has pulled the blob.
     fn private_senders(&self, digest: &Digest) -> Vec<RegistryName> {
         let Some(private) = &self.private else {
@@ -328,7 +357,10 @@ impl RuntimeContent {
             .files
             .get(digest)
             .is_some_and(|file| file.is_new && file.state == RuntimeFileState::Unused);
-        let taken = match (self.holder(digest), &self.private) {
+        let holder = self
+            .holder(digest)
+            .filter(|_| !(is_public && self.is_hidden(digest)));
+        let taken = match (holder, &self.private) {
             (Some(store), _) if is_new => store.take_new_from_runtime(digest, &path),
             (Some(store), _) => store.take_from_runtime(digest, &path),
             (None, _) if is_public => self.public.take_from_runtime(digest, &path),

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use darner_mirror_content::outage::OutageCover;
 use darner_mirror_content::repair::Repair;
 use darner_mirror_content::{ContentService, PrivateContent};
 use darner_mirror_download::buffers::Buffers;
@@ -75,6 +76,7 @@ pub struct MirrorServer {
     listeners: Vec<HttpListener>,
     runtime_requests: RuntimeRequests,
     content: ContentService,
+    outage: OutageCover,
     downloads: Downloads,
     pulls: PullRecorder,
     leases: mpsc::Receiver<(HostId, Lease)>,
@@ -210,7 +212,17 @@ impl MirrorServer {
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
         let offers = PrivateOffers::default();
-        let held = inventory(&store, &offers, &known_imports, &me, pieces_metrics.clone());
+        let outage = OutageCover::new(&settings.registry, metrics);
+        let checked = outage.clone();
+        health.add_check("assume_down", move || checked.problem());
+        let held = inventory(
+            &store,
+            &offers,
+            &known_imports,
+            &outage,
+            &me,
+            pieces_metrics.clone(),
+        );
         let gossip = gossip(settings, &me, &identity, metrics, shutdown);
         let schedulers = schedulers(&directory, gossip.as_ref());
         let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
@@ -275,6 +287,7 @@ impl MirrorServer {
             private.clone(),
             blocked.clone(),
             Arc::new(import_service.clone()),
+            outage.clone(),
             metrics,
         );
         directory.pulls().take_from(pulls.clone());
@@ -321,7 +334,11 @@ impl MirrorServer {
                 node.private_store().cloned(),
                 directory.orders().clone(),
             ),
-            held_images_reporter: HeldImagesReporter::new(node.scanner, &directory),
+            held_images_reporter: HeldImagesReporter::new(
+                node.scanner,
+                node.content.clone(),
+                &directory,
+            ),
             runtime: runtime(
                 settings,
                 health,
@@ -331,6 +348,7 @@ impl MirrorServer {
                 &node.content,
             ),
             content: node.content.clone(),
+            outage,
             preheat: Preheater::new(
                 node.content,
                 node.files,
@@ -368,6 +386,7 @@ impl MirrorServer {
         let Self {
             listeners,
             content,
+            outage,
             downloads,
             pulls,
             leases,
@@ -403,6 +422,7 @@ impl MirrorServer {
         shutdown.spawn(pulls.run(shutdown.clone()));
         shutdown.spawn(rules.follow(shutdown.clone()));
         shutdown.spawn(repair.run(shutdown.clone()));
+        shutdown.spawn(content.clone().announce_for_outages(shutdown.clone()));
         shutdown.spawn(content.renew_names(shutdown.clone()));
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
         let holdings = held_images_reporter.holdings();
@@ -410,7 +430,7 @@ impl MirrorServer {
         shutdown.spawn(remover.carry_out(shutdown.clone()));
         let handed_over = shutdown.spawn(imports.run());
         if let Some((content, images, health)) = runtime {
-            shutdown.spawn(content.follow(health, holdings, shutdown.clone()));
+            shutdown.spawn(content.follow(health, holdings, outage, shutdown.clone()));
             shutdown.spawn(images.learn(shutdown.clone()));
         }
         part.ready();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::digest::Digest;
 use crate::invalid::Invalid;
 use crate::name::{Repository, Tag};
+use crate::outage::report::OutageReport;
 use crate::wire;
 
 #[cfg(test)]
@@ -35,6 +36,7 @@ pub const MAX_INDEXES: usize = 16;
 const MAX_PLATFORM: usize = 98;
 /// The largest report: [`MAX_FACTS`] images with [`MAX_BLOBS`] blobs of 80 bytes each, and
 /// [`MAX_HELD`] images whose names and tags are as long as can be.
+/// Usual names leave room for an [`OutageReport`].
 pub const MAX_REPORT: usize = 4 << 20;
 
 /// A public and a private copy of the same image are separate entries.
@@ -132,6 +134,8 @@ pub struct HoldingsReport {
     pub omitted: u32,
     /// `None` if the list has not changed.
     pub runtime: Option<RuntimeImages>,
+    /// The same.
+    pub outage: Option<Arc<OutageReport>>,
 }
 
 /// The manager's reply to a report.
@@ -193,6 +197,17 @@ impl HeldBlobMask {
         }
     }
 
+    pub(crate) fn to_wire(&self) -> bytes::Bytes {
+        self.0.to_vec().into()
+    }
+
+    pub(crate) fn from_wire(bytes: &[u8]) -> Result<Self, Invalid> {
+        if bytes.len() > MAX_BLOBS.div_ceil(8) {
+            return Err(Invalid::new("image", "has too many blobs"));
+        }
+        Ok(Self(bytes.into()))
+    }
+
     pub fn is_all(&self) -> bool {
         self.0.is_empty()
     }
@@ -217,6 +232,7 @@ impl From<&HoldingsReport> for wire::HoldingsReport {
             facts: report.facts.iter().map(|facts| (&**facts).into()).collect(),
             left_off: report.omitted,
             runtime: report.runtime.as_ref().map(Into::into),
+            outage: report.outage.as_deref().map(Into::into),
         }
     }
 }
@@ -233,6 +249,11 @@ impl TryFrom<wire::HoldingsReport> for HoldingsReport {
             facts: shared(all(report.facts, MAX_FACTS)?),
             omitted: report.left_off,
             runtime: report.runtime.map(TryInto::try_into).transpose()?,
+            outage: report
+                .outage
+                .map(TryInto::try_into)
+                .transpose()?
+                .map(Arc::new),
         })
     }
 }
@@ -317,7 +338,7 @@ impl From<&HeldImage> for wire::HeldImage {
         Self {
             key: Some((&held.key).into()),
             names: held.names.iter().take(MAX_NAMES).map(Into::into).collect(),
-            blobs: held.blobs.0.to_vec().into(),
+            blobs: held.blobs.to_wire(),
         }
     }
 }
@@ -329,13 +350,10 @@ impl TryFrom<wire::HeldImage> for HeldImage {
         let key = held
             .key
             .ok_or_else(|| Invalid::new("image", "has no key"))?;
-        if held.blobs.len() > MAX_BLOBS.div_ceil(8) {
-            return Err(Invalid::new("image", "has too many blobs"));
-        }
         Ok(Self {
             key: key.try_into()?,
             names: all(held.names, MAX_NAMES)?,
-            blobs: HeldBlobMask(held.blobs.to_vec().into()),
+            blobs: HeldBlobMask::from_wire(&held.blobs)?,
         })
     }
 }

@@ -24,6 +24,7 @@ pub mod link;
 pub mod manager;
 pub mod name;
 pub mod oci;
+pub mod outage;
 pub mod pattern;
 pub mod peer;
 pub mod piece_map;

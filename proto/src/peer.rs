@@ -26,6 +26,8 @@ use crate::wire;
 /// content; the response says how much it holds.
 ///
 /// `POST /v1/resolve`: takes a [`ResolveRequest`], returns a [`ResolveReply`].
+///
+/// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see [`crate::outage::answer`].
 pub const PATH_PREFIX: &str = "/v1";
 /// `availability`, `pieces` and `doubt` for private content, by [the id of its task](Digest::private_task). Each request
 /// and each response carries a [`KEY_PROOF`]. With `?digest=&registry=&repository=`, a seed that has credentials of its

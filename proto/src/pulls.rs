@@ -44,6 +44,8 @@ pub use disk::{DiskItem, DiskItemKind, DiskUsage};
 pub use remedy::{Remedy, SettingsPlace};
 pub use report::{HOUR_MS, ProblemTotal, PullsReport, TrafficTotal};
 
+/// The [`PullRecord::resolution`] of a private image that was served without the registry's permission.
+pub const OPENED_IN_OUTAGE: &str = "opened_in_outage";
 /// Where `[registry] listen` serves [`NodePulls`].
 pub const PULLS_PATH: &str = "/darner/pulls";
 /// Where `[registry] listen` serves [`DiskUsage`].

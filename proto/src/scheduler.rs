@@ -25,6 +25,8 @@ pub enum WantedNodes {
     KnownHolders,
 }
 
+/// Holders named in one answer.
+pub const MAX_FOUND: usize = 8;
 /// Longer lists are sent in several messages.
 pub const MAX_KEYS_PER_MESSAGE: usize = 4096;
 /// Sources of one task.

@@ -2535,6 +2535,64 @@ pub struct Withdrawal {
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
 }
+/// What a node gives another for a private name while the registry is down. `proto/src/outage/answer.rs`
+/// describes the kinds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutageAnswer {
+    #[prost(oneof = "outage_answer::Kind", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub kind: ::core::option::Option<outage_answer::Kind>,
+}
+/// Nested message and enum types in `OutageAnswer`.
+pub mod outage_answer {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "1")]
+        Confirmed(super::OutageTag),
+        #[prost(bytes, tag = "2")]
+        Named(::prost::bytes::Bytes),
+        #[prost(uint64, tag = "3")]
+        WithdrawnAgeMs(u64),
+        #[prost(bool, tag = "4")]
+        Public(bool),
+        #[prost(message, tag = "5")]
+        Content(super::OutageBytes),
+        #[prost(message, tag = "6")]
+        Key(super::OutageKey),
+        #[prost(message, tag = "7")]
+        PublicBlob(super::OutagePublicBlob),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutageTag {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutageBytes {
+    /// Empty for a blob.
+    #[prost(string, tag = "1")]
+    pub media_type: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub content: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "3")]
+    pub linked: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutageKey {
+    #[prost(uint64, tag = "1")]
+    pub size: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub secret: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutagePublicBlob {
+    #[prost(uint64, tag = "1")]
+    pub size: u64,
+    #[prost(message, optional, tag = "2")]
+    pub repository: ::core::option::Option<Source>,
+}
 /// What a sender of pieces waits for while it has nothing new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2827,6 +2885,9 @@ pub struct HoldingsReport {
     /// Replaces the earlier list; missing if that has not changed.
     #[prost(message, optional, tag = "9")]
     pub runtime: ::core::option::Option<RuntimeImages>,
+    /// The same. Nodes up to 0.4.0 send none.
+    #[prost(message, optional, tag = "10")]
+    pub outage: ::core::option::Option<OutageReport>,
 }
 /// The digests of the manifests and indexes in containerd's content folder.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2910,6 +2971,121 @@ pub struct ImageBlob {
     /// Whether it is the image's configuration rather than a layer.
     #[prost(bool, tag = "3")]
     pub config: bool,
+}
+/// What a node would give other nodes in a registry outage. `proto/src/outage/report.rs` describes the fields.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OutageReport {
+    #[prost(string, repeated, tag = "1")]
+    pub open_in_outage: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "2")]
+    pub repositories: ::prost::alloc::vec::Vec<RepositoryStanding>,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub unnamed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bool, tag = "4")]
+    pub truncated: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RepositoryStanding {
+    #[prost(message, optional, tag = "1")]
+    pub repository: ::core::option::Option<Source>,
+    #[prost(enumeration = "StandingKind", tag = "2")]
+    pub kind: i32,
+    #[prost(uint64, tag = "3")]
+    pub public_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub until_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub refused_ms: u64,
+    #[prost(bool, tag = "6")]
+    pub seeds_decline: bool,
+    #[prost(bool, tag = "7")]
+    pub kept_on_node: bool,
+    #[prost(message, repeated, tag = "8")]
+    pub tags: ::prost::alloc::vec::Vec<TagStanding>,
+    #[prost(message, repeated, tag = "9")]
+    pub images: ::prost::alloc::vec::Vec<ImageStanding>,
+    #[prost(message, repeated, tag = "10")]
+    pub withdrawn: ::prost::alloc::vec::Vec<WithdrawnName>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TagStanding {
+    #[prost(string, tag = "1")]
+    pub tag: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub confirmed_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub until_ms: u64,
+    #[prost(bool, tag = "5")]
+    pub blocked: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WithdrawnName {
+    /// A tag, or a digest as text.
+    #[prost(string, tag = "1")]
+    pub reference: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImageStanding {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub open: bool,
+    #[prost(bool, tag = "3")]
+    pub linked: bool,
+    #[prost(bool, tag = "4")]
+    pub blocked: bool,
+    #[prost(bool, tag = "5")]
+    pub in_use: bool,
+    #[prost(message, repeated, tag = "6")]
+    pub platforms: ::prost::alloc::vec::Vec<PlatformStanding>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlatformStanding {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub blobs: u32,
+    /// As the blobs of a HeldImage.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub held: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub open: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StandingKind {
+    Unspecified = 0,
+    Public = 1,
+    Private = 2,
+    Imported = 3,
+}
+impl StandingKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STANDING_KIND_UNSPECIFIED",
+            Self::Public => "STANDING_KIND_PUBLIC",
+            Self::Private => "STANDING_KIND_PRIVATE",
+            Self::Imported => "STANDING_KIND_IMPORTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STANDING_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "STANDING_KIND_PUBLIC" => Some(Self::Public),
+            "STANDING_KIND_PRIVATE" => Some(Self::Private),
+            "STANDING_KIND_IMPORTED" => Some(Self::Imported),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 pub mod catalog_client {

@@ -54,6 +54,7 @@ pub struct RuntimeImagesArgs {
 struct BlobLabels {
     /// Hosts and repositories that the blob was pulled from.
     sources: Vec<(String, RepositoryName)>,
+    has_invalid_source: bool,
     children: Vec<Digest>,
 }
 
@@ -168,12 +169,12 @@ fn labels_of(database: &BoltDatabase, blob: &BoltBucket) -> io::Result<BlobLabel
             String::from_utf8_lossy(&value),
         );
         if let Some(host) = key.strip_prefix(SOURCE) {
-            let names = value
-                .split(',')
-                .filter_map(|name| name.parse::<RepositoryName>().ok());
-            found
-                .sources
-                .extend(names.map(|name| (host.to_ascii_lowercase(), name)));
+            for name in value.split(',') {
+                match name.parse::<RepositoryName>() {
+                    Ok(name) => found.sources.push((host.to_ascii_lowercase(), name)),
+                    Err(_) => found.has_invalid_source = true,
+                }
+            }
         } else if key.starts_with(CHILD) {
             found.children.extend(value.parse::<Digest>().ok());
         }
@@ -185,7 +186,8 @@ fn labels_of(database: &BoltDatabase, blob: &BoltBucket) -> io::Result<BlobLabel
 ///
 /// containerd's labels omit the registry's port, so it comes from the names of the images that contain the blob. A name
 /// alone proves nothing, since any image can be tagged with it. A label whose port is in doubt is left out: a public
-/// repository on one port must not vouch for a private blob from another.
+/// repository on one port must not vouch for a private blob from another. The line `doubt DIGEST` then says that the blob has
+/// further sources.
 fn source_lines(
     images: &[(Digest, ImageName)],
     blobs: &BTreeMap<Digest, BlobLabels>,
@@ -195,6 +197,7 @@ fn source_lines(
     let with_port: BTreeSet<_> = registries.filter(|it| it.has_port()).map(host_of).collect();
     let mut lines = Vec::new();
     for (digest, labels) in blobs {
+        let mut is_in_doubt = labels.has_invalid_source;
         for (host, name) in &labels.sources {
             let named = containing.get(digest).into_iter().flatten();
             let mut named =
@@ -204,8 +207,10 @@ fn source_lines(
                 (None, _) if !with_port.contains(host.as_str()) => host.parse().ok(),
                 _ => None,
             };
+            is_in_doubt |= registry.is_none();
             lines.extend(registry.map(|registry| format!("{digest} {registry}/{name}\n")));
         }
+        lines.extend(is_in_doubt.then(|| format!("doubt {digest}\n")));
     }
     lines
 }
@@ -308,6 +313,7 @@ mod tests {
         let blobs = BTreeMap::from([0_u8, 1, 2].map(|number| {
             let labels = BlobLabels {
                 sources: vec![(host.to_owned(), "a".parse().unwrap())],
+                has_invalid_source: false,
                 children: vec![digest(number + 1)],
             };
             (digest(number), labels)
@@ -319,8 +325,8 @@ mod tests {
         let (lines, layer) = (source_lines(&images, &blobs), digest(2).to_string());
         lines
             .iter()
-            .filter_map(|line| line.strip_prefix(layer.as_str()))
-            .map(str::trim)
+            .filter(|line| line.contains(&layer))
+            .map(|line| line.replace(&layer, "").trim().to_owned())
             .collect()
     }
 
@@ -345,9 +351,15 @@ mod tests {
     #[test]
     fn a_label_whose_port_is_in_doubt_is_left_out() {
         let (plain, port) = ("r.test/a:1", "r.test:5000/a:1");
-        assert_eq!(sources_of_layer("r.test", &[(0, port), (0, plain)]), "");
-        assert_eq!(sources_of_layer("r.test", &[(9, port)]), "");
-        assert_eq!(sources_of_layer("r.test", &[(0, "r.test:5000/b:1")]), "");
+        assert_eq!(
+            sources_of_layer("r.test", &[(0, port), (0, plain)]),
+            "doubt"
+        );
+        assert_eq!(sources_of_layer("r.test", &[(9, port)]), "doubt");
+        assert_eq!(
+            sources_of_layer("r.test", &[(0, "r.test:5000/b:1")]),
+            "doubt"
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use darner_api::pulls::totals::RegistryBypass;
 use darner_api::pulls::views::{
     PullView, bar_of, count_text, duration_text, layer_name, reason_text, size_text, source_label,
 };
+use darner_proto::pulls::OPENED_IN_OUTAGE;
 use darner_proto::pulls::{ByteSource, PullId, PullKind, PullOutcome, PulledLayer, WaitCause};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -109,6 +110,9 @@ fn name_cell(pull: &WithJson<PullView>) -> String {
 fn reason_cell(pull: &WithJson<PullView>) -> String {
     match pull.record.problem {
         Some(problem) => reason_text(problem, &pull.record.detail),
+        None if pull.record.resolution == OPENED_IN_OUTAGE => {
+            "served without a check of access, since the registry was down".to_owned()
+        }
         None => pull.text("/problem"),
     }
 }

@@ -3,6 +3,7 @@
 mod blocks;
 mod canaries;
 mod identity;
+mod open_in_outage;
 mod open_repositories;
 mod pods;
 mod private;

@@ -14,6 +14,7 @@
 //! | [`proofs`] | let held content pass as public only if the registry has sent it |
 //! | [`protection`] | keep pods from displacing the records of what other clients use |
 //! | [`renewals`] | keep the names of held images ready for an outage |
+//! | [`outage`] | open listed private images while their registry is down |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | [`holders`] | list the nodes that hold a blob |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
@@ -28,6 +29,7 @@ mod listed;
 mod no_storage;
 pub mod observer;
 mod open;
+pub mod outage;
 pub mod own_thread;
 mod peek;
 pub mod prefetch;
@@ -116,6 +118,7 @@ struct ContentServiceInner {
     peeks: SentPeeks,
     proofs: proofs::ProofState,
     used_names: protection::UsedNames,
+    outage: outage::OutageCover,
     decisions: DecisionMetrics,
 }
 
@@ -136,6 +139,8 @@ pub struct Descriptor {
     provenance: Option<Provenance>,
     /// The check of a private blob that upstream has not answered yet. No byte is sent before it succeeds.
     unchecked: Option<Box<AccessRequest>>,
+    /// Set for a private blob that is open because of an outage.
+    given: Option<outage::GivenBlob>,
     /// Lets the download of a private blob renew its token, as long as the caller holds this descriptor.
     _login: Option<Arc<WaitingLogin>>,
 }
@@ -182,6 +187,7 @@ impl Descriptor {
             proof: None,
             provenance: None,
             unchecked: None,
+            given: None,
             _login: None,
         }
     }
@@ -225,6 +231,7 @@ impl ContentService {
         private: Option<PrivateContent>,
         blocked: Blocklist,
         imports: Arc<dyn ImageSource>,
+        outage: outage::OutageCover,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self(Arc::new(ContentServiceInner {
@@ -241,6 +248,7 @@ impl ContentService {
             peeks: SentPeeks::default(),
             proofs: Default::default(),
             used_names: Default::default(),
+            outage,
             decisions: DecisionMetrics::new(metrics),
         }))
     }
@@ -330,7 +338,16 @@ impl ContentService {
         {
             return Ok(OpenedContent::Stored(copy));
         }
-        let _permit = match self.private_of(content).zip(content.repository()) {
+        let failed = |error| FetchError::Download {
+            digest,
+            error: Box::new(error),
+        };
+        let private = self.private_of(content).zip(content.repository());
+        if let (Some(given), Some((private, repository))) = (&content.given, private) {
+            let found = given.find_or_download(private, repository, (digest, content.size), limit);
+            return Box::pin(found).await.map_err(failed);
+        }
+        let _permit = match private {
             Some((private, repository)) => {
                 let permit = private.checker.access().links().open(repository, &digest);
                 Some(permit.ok_or(FetchError::OtherRegistry(digest))?)
@@ -343,12 +360,11 @@ impl ContentService {
             return Ok(OpenedContent::Stored(stored));
         }
         let scope = self.scope_of(content).await;
+        if private.is_some_and(|(private, _)| private.sharing.is_contested(&digest, &scope)) {
+            return Ok(OpenedContent::Bypass);
+        }
         let found = downloads.find_or_start_in(scope, (&digest, content.size), origins, limit);
-        let found = found.await;
-        found.map_err(|error| FetchError::Download {
-            digest,
-            error: Box::new(error),
-        })
+        found.await.map_err(failed)
     }
 
     async fn pass_through(

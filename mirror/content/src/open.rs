@@ -31,6 +31,7 @@ use darner_service::telemetry::with_causes;
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::outage::GivenBlob;
 use crate::{ContentBlocked, ContentService, Descriptor, FetchError};
 
 /// How long ranges are refused after wrong bytes. Programs that download in parts retry within minutes.
@@ -138,6 +139,15 @@ impl ContentService {
             return Ok((
                 ContentBody::Spans(stream::once(spans).try_flatten().boxed()),
                 ServedFrom::Upstream,
+            ));
+        }
+        if let Some(GivenBlob::Bytes(bytes, from)) = &content.given {
+            let parts = ranges
+                .iter()
+                .map(|it| Ok(bytes.slice(it.start as usize..it.end as usize)));
+            return Ok((
+                ContentBody::Chunks(stream::iter(Vec::from_iter(parts)).boxed()),
+                *from,
             ));
         }
         let gate = self.proof_gate(content);

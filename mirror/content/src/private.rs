@@ -77,7 +77,10 @@ impl ContentService {
             (None, _) => DownloadScope::Public,
             (Some(private), Some(repository)) if content.manifest.is_none() => {
                 let (digest, size) = (content.digest, content.size);
-                private.sharing.scope(repository, digest, size).await
+                match &content.given {
+                    Some(given) => given.scope(private, repository, digest),
+                    None => private.sharing.scope(repository, digest, size).await,
+                }
             }
             (Some(_), _) => DownloadScope::Node,
         }

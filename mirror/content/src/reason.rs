@@ -2,6 +2,7 @@
 
 use darner_mirror_resolve::names::PublicContent;
 use darner_proto::peer::{FailureCause, RegistryOutage};
+use darner_proto::pulls::OPENED_IN_OUTAGE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolutionReason {
@@ -18,6 +19,14 @@ pub enum ResolutionReason {
     GrantedPublic,
     GrantedPrivate,
     EarlierGrant,
+    /// Under `open_in_outage`, without the registry's permission.
+    OpenedInOutage,
+    /// The repository is open in this outage, but a node knows that the registry has withdrawn the name.
+    WithdrawnBeforeOutage,
+    /// Only containerd's names are known for the tag, and they differ between nodes.
+    HoldersDisagree,
+    /// The tag is known, but no node gives out its manifest.
+    ManifestNotOpen,
     /// The headers of a blob are sent while the registry still checks the client's access.
     CheckPending,
     ChallengeRemembered,
@@ -67,6 +76,10 @@ impl ResolutionReason {
             Self::GrantedPublic => "granted_public",
             Self::GrantedPrivate => "granted_private",
             Self::EarlierGrant => "earlier_grant_in_outage",
+            Self::OpenedInOutage => OPENED_IN_OUTAGE,
+            Self::WithdrawnBeforeOutage => "withdrawn_before_outage",
+            Self::HoldersDisagree => "holders_disagree_in_outage",
+            Self::ManifestNotOpen => "manifest_not_open_in_outage",
             Self::CheckPending => "access_check_pending",
             Self::ChallengeRemembered => "challenge_remembered",
             Self::ChallengeOfRegistry => "challenge_from_registry",

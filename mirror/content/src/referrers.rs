@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use darner_mirror_resolve::names::Asker;
-use darner_mirror_upstream::{RequestBudget, referrers_tag};
+use darner_mirror_upstream::{NO_REFERRERS, RequestBudget, referrers_tag};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::media_type::OCI_INDEX;
@@ -66,7 +66,7 @@ impl ContentService {
         has_ended
     }
 
-    /// The last public list that a node has. The registry is not asked.
+    /// The last public list that a node has. No node keeps a private one, so that of an image that is open in an outage is empty.
     pub async fn last_referrers(
         &self,
         repository: &Repository,
@@ -75,7 +75,12 @@ impl ContentService {
     ) -> Option<Bytes> {
         let list = target(subject)?;
         let last = timeout_at(deadline, self.0.resolver.last_known(repository, &list)).await;
-        Some(last.ok()??.content)
+        match last.ok().flatten() {
+            Some(last) => Some(last.content),
+            None => Box::pin(self.is_open_in_outage(repository, *subject, deadline))
+                .await
+                .then(|| NO_REFERRERS.into()),
+        }
     }
 }
 

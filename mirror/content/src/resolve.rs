@@ -14,6 +14,7 @@ use darner_mirror_upstream::{RequestBudget, RequestedObject, UpstreamRefusal, pr
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, StatusCode, header};
@@ -47,6 +48,8 @@ pub struct Caller {
     pub avoids_challenges: bool,
     /// Whether it may use a password: its connection cannot be read by other machines.
     pub may_send_passwords: bool,
+    /// Whether it is a client of this node's own registry listener or proxy. Only those get private images in an outage.
+    pub is_own_client: bool,
     pub budget: RequestBudget,
 }
 
@@ -115,6 +118,7 @@ impl Caller {
             issues_tokens: false,
             avoids_challenges: false,
             may_send_passwords: false,
+            is_own_client: false,
             budget: RequestBudget::until(deadline),
         }
     }
@@ -206,7 +210,23 @@ impl ContentService {
         let must_log_in =
             call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
         let (kind, budget) = (call.kind, call.caller.budget.clone());
-        let resolved = match self.resolve_opened(call, why).await {
+        let asked_ms = now_ms();
+        let resolved = if call.caller.is_own_client && self.opens_in_outage(repository) {
+            self.resolve_or_open(call, why).boxed().await
+        } else {
+            self.resolve_opened(call, why).await
+        };
+        if let (Some(private), Err(ResolveError::Refused(refusal))) = (&self.0.private, &resolved)
+            && kind == CallerKind::WithCredentials
+            && *why == ResolutionReason::OwnRequestRefused
+        {
+            private
+                .checker
+                .record_withdrawal((repository, target), refusal.status, asked_ms)
+                .boxed()
+                .await;
+        }
+        let resolved = match resolved {
             Ok(content) => {
                 let proved = self.demand_proof(content, target, kind, &budget).await;
                 proved.inspect_err(|_| *why = ResolutionReason::Unproved)
@@ -249,7 +269,7 @@ impl ContentService {
     }
 
     /// In an open repository the operator's credentials come first. A client's own still count where those fail.
-    async fn resolve_opened(
+    pub(crate) async fn resolve_opened(
         &self,
         mut call: ResolveCall<'_>,
         why: &mut ResolutionReason,

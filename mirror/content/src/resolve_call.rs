@@ -158,6 +158,11 @@ impl<'a> ResolveCall<'a> {
         self.kind == CallerKind::WithCredentials || self.login().is_some()
     }
 
+    /// A runtime that resolves a name shows its account only after a challenge.
+    pub(crate) fn may_have_account(&self) -> bool {
+        self.kind == CallerKind::WithCredentials || self.caller.is_head && self.login().is_none()
+    }
+
     fn uses_operators_account(&self) -> bool {
         matches!(
             self.kind,

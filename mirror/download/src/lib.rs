@@ -202,6 +202,7 @@ struct RunningDownload {
     shared: Arc<SharedDownload>,
     events: mpsc::Sender<DownloadEvent>,
     hints: Arc<Mutex<ChildHints>>,
+    task: TaskId,
     /// The download's span.
     trace: TraceParent,
 }
@@ -309,6 +310,11 @@ impl Downloads {
     pub fn running(&self, digest: &Digest) -> Option<Arc<SharedDownload>> {
         let cell = self.inner.live.lock().get(digest).cloned()?;
         Some(cell.get()?.shared.clone())
+    }
+
+    pub(crate) fn running_task(&self, digest: &Digest) -> Option<TaskId> {
+        let cell = self.inner.live.lock().get(digest).cloned()?;
+        Some(cell.get()?.task)
     }
 
     /// The download that children can read from. A window is found only by its `task`, since it holds no permit that would
@@ -598,6 +604,7 @@ impl Downloads {
             shared,
             events: context.events.clone(),
             hints: Arc::default(),
+            task: context.task,
             trace,
         };
         (live, Arc::new(context), inbox)

@@ -1,8 +1,8 @@
 //! Shares private blobs with the members to which the registry has given them too.
 //!
 //! A node that lacks a blob reads a [`sample`] of it from the registry, with its own client's credentials, and derives the
-//! blob's [`SwarmKey`]. A node that holds the blob derives the same key from its bytes. No key and no credential is ever
-//! sent. [`offers`] has the keys under which this node serves.
+//! blob's [`SwarmKey`]. A node that holds the blob derives the same key from its bytes. No credential is ever sent, and a
+//! key only in an [`outage`]. [`offers`] has the keys under which this node serves.
 //!
 //! Each request and each response carries a proof of the key. A request without it gets 404. A response without it
 //! counts as 404, and its piece hashes are not used. Proofs need TLS, so a cluster in plain text shares nothing
@@ -13,6 +13,7 @@
 //! scheduler of an earlier version takes the task for a file's, and first leases it to a seed, which declines.
 
 pub mod offers;
+mod outage;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -113,13 +114,30 @@ impl PrivateSharing {
     }
 
     /// The blob of this task, if this node shares it.
-    pub fn shared(&self, task: &TaskId) -> Option<SharedBlob> {
+    pub async fn shared(&self, task: &TaskId) -> Option<SharedBlob> {
+        if let Some(offer) = self.offers.get(task).filter(PrivateOffer::is_of_peer) {
+            Box::pin(self.verify_received_keys(offer.digest)).await;
+        }
         let offer = self.offers.get(task);
         let offer = offer.filter(|offer| self.is_shared(offer.sampled.registry()))?;
         let permit = match &offer.sampled {
             SampleSource::Store(_) => None,
             // An invented sample must not open what another registry has sent.
             SampleSource::Upstream(repository) => Some(self.links.open(repository, &offer.digest)?),
+            // An invented key must open only what has arrived under that key.
+            SampleSource::Peer(_) => {
+                let is_stored = self
+                    .downloads
+                    .parts()
+                    .store
+                    .size_of(&offer.digest)
+                    .is_some();
+                let is_other = self
+                    .downloads
+                    .running_task(&offer.digest)
+                    .is_some_and(|it| it != *task);
+                (!is_stored && !is_other).then_some(None)?
+            }
         };
         Some(SharedBlob {
             digest: offer.digest,
@@ -171,6 +189,8 @@ impl PrivateSharing {
     async fn announce_stored(&self, digest: Digest) {
         let parts = self.downloads.parts();
         self.links.resume(&digest);
+        self.verify_received_keys(digest).await;
+        self.links.keep_senders(&digest);
         let blob = parts.store.get_without_use(&digest);
         let Some(blob) = blob.filter(|blob| self.is_secure && blob.size() >= MIN_SHARED_SIZE)
         else {
@@ -192,9 +212,14 @@ impl PrivateSharing {
                 self.offer(digest, &key, SampleSource::Store(repository.registry));
             }
         }
-        let tasks = self.offers.set_stored(&digest);
+        self.announce_offers(&digest).await;
+    }
+
+    async fn announce_offers(&self, stored: &Digest) {
+        let tasks = self.offers.set_stored(stored);
         if !tasks.is_empty() {
-            parts.swarm.send_input(SessionInput::Held(tasks)).await;
+            let swarm = &self.downloads.parts().swarm;
+            swarm.send_input(SessionInput::Held(tasks)).await;
         }
     }
 
@@ -215,7 +240,8 @@ impl PrivateSharing {
         self.offers.add(offer, is_running);
     }
 
-    fn is_shared(&self, registry: &RegistryName) -> bool {
+    /// Whether nodes exchange private content of the registry.
+    pub fn is_shared(&self, registry: &RegistryName) -> bool {
         let upstream = self.downloads.parts().upstreams.get(registry);
         self.is_secure && upstream.is_some_and(|upstream| !upstream.keep_private_on_node())
     }

@@ -8,6 +8,7 @@
 pub mod availability;
 mod gossip;
 pub mod hold_requests;
+mod outage;
 mod private;
 mod proofs;
 mod throttle;
@@ -177,6 +178,11 @@ pub fn server(
         .route(
             &format!("{PATH_PREFIX}/tasks/{{task}}/excerpt"),
             post(proofs::excerpt),
+        )
+        .route(&format!("{PATH_PREFIX}/outage"), post(outage::answer))
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/public"),
+            get(outage::public_blob),
         )
         .route(PATH, get(gossip::list).post(gossip::receive));
     if let Some(private) = private {

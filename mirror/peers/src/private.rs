@@ -79,7 +79,7 @@ impl PrivatePieces {
         let is_proved = |key: &SwarmKey| key.is_proved(Prover::Child, &session, &head.headers);
         let query = head.uri.query().unwrap_or_default();
         self.download_named(&task, query, &is_proved).await;
-        let blob = self.sharing.shared(&task)?;
+        let blob = self.sharing.shared(&task).await?;
         if !is_proved(&blob.key) {
             self.public.metrics.forbidden.inc();
             return None;

@@ -146,6 +146,7 @@ impl RegistryFront {
             issues_tokens: call.issues_tokens,
             avoids_challenges: self.avoids_challenges(call),
             may_send_passwords: self.is_confidential,
+            is_own_client: !self.is_public_only,
             budget: call.budget.clone(),
         }
     }

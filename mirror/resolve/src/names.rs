@@ -38,7 +38,7 @@ mod withdrawals;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_store::ContentStore;
+use darner_mirror_store::{ContentStore, TagRecord};
 use darner_mirror_swarm::{Peers, SwarmHandle};
 use darner_mirror_upstream::{RequestBudget, Upstreams};
 use darner_proto::digest::Digest;
@@ -375,6 +375,14 @@ impl Resolver {
         target: Option<&ResolveTarget>,
     ) -> Option<u64> {
         self.nodes.records.withdrawn_at(repository, target)
+    }
+
+    /// The Unix milliseconds at which this node stops serving a public repository in an outage, or a tag of it; 0 if it has.
+    pub fn served_until_ms(&self, repository: &Repository, tag: Option<(&Tag, &TagRecord)>) -> u64 {
+        self.nodes
+            .records
+            .served_until_ms(repository, tag)
+            .unwrap_or(0)
     }
 
     pub fn upstreams(&self) -> &Upstreams {

@@ -11,12 +11,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_content::ContentService;
 use darner_mirror_content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
 use darner_mirror_content::own_thread::on_own_thread;
 use darner_mirror_imports::{KnownImports, as_records};
 use darner_mirror_records::PullRecorder;
 use darner_mirror_resolve::names::MAX_MANIFEST;
-use darner_mirror_store::{ContentStore, RepositoryRecords, StoreSubscription};
+use darner_mirror_store::{ContentStore, RepositoryRecords};
 use darner_mirror_upstream::referrers_subject;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
@@ -25,13 +26,13 @@ use darner_proto::holdings::{
 };
 use darner_proto::imports::ImportList;
 use darner_proto::oci::Platform;
+use darner_proto::outage::report::OutageReport;
 use darner_proto::pulls::DiskUsage;
 use darner_service::directory::Directory;
 use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
 use darner_service::directory::pulls::ReportedPulls;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Debounces changes, so that a pull causes only a few scans.
@@ -44,6 +45,9 @@ const DISK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct HeldImagesReporter {
     scanner: StoreScanner,
+    content: ContentService,
+    /// Only a manager reads the report on outages.
+    has_manager: bool,
     holdings: ReportedHoldings,
     pulls: ReportedPulls,
 }
@@ -83,6 +87,12 @@ impl StoreScanner {
         )
     }
 
+    /// It uses the manifests that [`StoreScanner::images`] has parsed.
+    fn outage_report(&self, content: &ContentService) -> OutageReport {
+        let imports = as_records(self.imports.lists().confirmed()).collect();
+        content.outage_report(&self.known.lock(), imports)
+    }
+
     pub(crate) fn disk(&self, images: &HoldingsSnapshot) -> DiskUsage {
         let (public, private) = &self.stores;
         let mut blobs = disk::BlobsOnDisk::new();
@@ -95,9 +105,15 @@ impl StoreScanner {
 }
 
 impl HeldImagesReporter {
-    pub(crate) fn new(scanner: StoreScanner, directory: &Directory) -> Self {
+    pub(crate) fn new(
+        scanner: StoreScanner,
+        content: ContentService,
+        directory: &Directory,
+    ) -> Self {
         Self {
             scanner,
+            content,
+            has_manager: directory.imports().is_some(),
             holdings: directory.holdings().clone(),
             pulls: directory.pulls().clone(),
         }
@@ -109,8 +125,7 @@ impl HeldImagesReporter {
 
     /// Scans whenever a store has changed, until the process drains.
     pub(crate) async fn report_changes(self, shutdown: ProcessShutdown) {
-        let mut public = self.scanner.stores.0.events();
-        let mut private = self.scanner.stores.1.as_ref().map(ContentStore::events);
+        let mut changes = self.content.outage_changes();
         let mut imports = self.scanner.imports.watch();
         let mut scan_timer = interval(SCAN_INTERVAL);
         scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -119,26 +134,25 @@ impl HeldImagesReporter {
         loop {
             tokio::select! {
                 _ = scan_timer.tick() => {}
-                () = changed(&mut public) => {}
+                () = changes.next() => {}
                 Ok(()) = imports.changed() => {}
-                () = async { match &mut private {
-                    Some(private) => changed(private).await,
-                    None => std::future::pending().await,
-                } } => {}
                 () = shutdown.draining() => return,
             }
             tokio::select! {
                 () = tokio::time::sleep(debounce) => {}
                 () = shutdown.draining() => return,
             }
-            public.skip_pending();
-            if let Some(private) = &mut private {
-                private.skip_pending();
-            }
+            changes.skip_pending();
+            let content = self.has_manager.then(|| self.content.clone());
             let (scanner, is_disk_due) = (self.scanner.clone(), Instant::now() >= disk_due_at);
             let began = Instant::now();
             let scanned = on_own_thread("store-scan", move || {
-                let images = scanner.images();
+                let mut images = scanner.images();
+                images.outage = Arc::new(
+                    content
+                        .map(|it| scanner.outage_report(&it))
+                        .unwrap_or_default(),
+                );
                 (is_disk_due.then(|| scanner.disk(&images)), images)
             });
             let Some((disk, snapshot)) = scanned.await else {
@@ -155,13 +169,6 @@ impl HeldImagesReporter {
             }
             self.holdings.hold(snapshot);
         }
-    }
-}
-
-/// Waits until content is added or removed.
-async fn changed(events: &mut StoreSubscription) {
-    if let Err(RecvError::Closed) = events.recv().await {
-        std::future::pending::<()>().await;
     }
 }
 

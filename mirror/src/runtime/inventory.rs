@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 3;
 #[derive(Debug, Default)]
 pub(super) struct RuntimeInventory {
     /// Each file is read once.
-    manifests: HashMap<Digest, HeldManifest>,
+    pub(super) manifests: HashMap<Digest, HeldManifest>,
 }
 
 impl RuntimeInventory {

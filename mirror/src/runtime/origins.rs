@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use darner_mirror_store::{ContentStore, Senders};
 use darner_proto::digest::Digest;
@@ -19,6 +20,8 @@ const MAX_ENTRIES: usize = 100_000;
 #[derive(Debug)]
 pub(super) struct RuntimeBlobOrigins {
     labels: HashMap<Digest, Vec<Repository>>,
+    /// The labels of the blobs whose labels are all known.
+    pub(super) complete_labels: Arc<HashMap<Digest, Vec<Repository>>>,
     /// The images, each with the digest of its index or manifest.
     pub(super) names: Vec<(Digest, ImageName)>,
 }
@@ -28,11 +31,19 @@ impl RuntimeBlobOrigins {
     pub(super) fn load(data_dir: &Path) -> Self {
         let mut labels: HashMap<_, Vec<_>> = HashMap::new();
         let list = read(&data_dir.join(LABELS));
-        for (digest, repository) in list.lines().filter_map(label).take(MAX_ENTRIES) {
+        let mut lines = list.lines().filter_map(label);
+        for (digest, repository) in lines.by_ref().take(MAX_ENTRIES) {
             labels.entry(digest).or_default().push(repository);
         }
-
+        let mut complete = labels.clone();
+        let in_doubt = list
+            .lines()
+            .filter_map(|line| line.strip_prefix("doubt ")?.parse().ok());
+        for digest in in_doubt.chain(lines.map(|(digest, _)| digest)) {
+            complete.remove(&digest);
+        }
         Self {
+            complete_labels: Arc::new(complete),
             labels,
             names: list.lines().filter_map(name).take(MAX_ENTRIES).collect(),
         }

@@ -127,6 +127,21 @@ async fn runtime_content_is_offered_once_known_to_be_public() {
     assert_eq!(read(&store, &public).await, "one");
 }
 
+#[tokio::test]
+async fn a_private_copy_does_not_hide_a_layer_that_is_proved_public() {
+    let mut fixture = fixture(&[b"one", b"two"]);
+    let public = fixture.content.public.clone();
+    let private = fixture.content.private.as_ref().unwrap().store().clone();
+    for bytes in [b"one", b"two"] {
+        download(&private, bytes).await;
+    }
+    let (proved, listed) = (fixture.put(b"one"), fixture.put(b"two"));
+    publish(&public, REPOSITORY, &proved);
+    list(&public, REPOSITORY, &listed);
+    fixture.scan(Duration::ZERO);
+    assert_eq!(public.keys(), [proved]);
+}
+
 #[test]
 fn more_blobs_than_open_files_allow_are_reported_with_the_limit() {
     let mut fixture = fixture(&[b"one", b"two"]);

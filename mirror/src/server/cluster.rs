@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_content::outage::OutageCover;
 use darner_mirror_download::sharing::offers::PrivateOffers;
 use darner_mirror_imports::{KnownImports, announced_keys};
 use darner_mirror_peers::PiecesMetrics;
@@ -144,11 +145,13 @@ pub(super) fn inventory(
     store: &ContentStore,
     offers: &PrivateOffers,
     imports: &KnownImports,
+    outage: &OutageCover,
     me: &AdvertisedHost,
     pieces: PiecesMetrics,
 ) -> InventoryCallbacks {
     let (listed, handle) = (store.clone(), store.clone());
     let (listed_offers, offers) = (offers.clone(), offers.clone());
+    let (listed_outage, outage) = (outage.clone(), outage.clone());
     let imports = imports.clone();
     let me = me.configured().id.clone();
     let of_imports = move || announced_keys(&imports, &me);
@@ -161,12 +164,14 @@ pub(super) fn inventory(
             keys.extend(listed.tag_keys());
             keys.extend(listed_offers.stored_tasks());
             keys.extend(listed_imports());
+            keys.extend(listed_outage.keys());
             keys
         }),
         holds: Arc::new(move |key| {
             handle.size_of(key).is_some()
                 || handle.has_tag_key(key)
                 || offers.is_stored(key)
+                || outage.has_key(key)
                 || of_imports().contains(key)
                 || handle
                     .repository_names()

@@ -116,6 +116,27 @@ impl ContentStore {
         found
     }
 
+    /// Each linked content of the repositories that are `wanted`, with those of them that link it.
+    pub fn links_in(
+        &self,
+        wanted: impl Fn(&Repository) -> bool,
+    ) -> HashMap<Digest, Vec<Arc<Repository>>> {
+        let mut found: HashMap<_, Vec<_>> = HashMap::new();
+        for repository in self
+            .repository_names()
+            .into_iter()
+            .filter(wanted)
+            .map(Arc::new)
+        {
+            let records = self.inner.records.lock();
+            let entry = records.repositories.get(&*repository);
+            for digest in entry.into_iter().flat_map(|entry| entry.links.keys()) {
+                found.entry(*digest).or_default().push(repository.clone());
+            }
+        }
+        found
+    }
+
     /// The public repositories of a registry, and when upstream last allowed anonymous access.
     pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Repository, u64)> {
         let records = self.inner.records.lock();

@@ -25,6 +25,11 @@ pub struct StoreSubscription {
 }
 
 impl ContentStore {
+    /// Changes when a tag is new or has moved, and when a name is withdrawn or reinstated. Those store no content.
+    pub fn name_changes(&self) -> tokio::sync::watch::Receiver<()> {
+        self.inner.name_changes.subscribe()
+    }
+
     pub fn events(&self) -> StoreSubscription {
         StoreSubscription {
             events: self.inner.events.subscribe(),

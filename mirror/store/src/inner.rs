@@ -54,6 +54,7 @@ pub(super) struct StoreInner {
     /// Locked after `records`, and before `ledger`.
     pub(super) senders: Mutex<SenderRecords>,
     pub(super) events: broadcast::Sender<StoreEvent>,
+    pub(super) name_changes: tokio::sync::watch::Sender<()>,
     pub(super) checks: CorruptionChecks,
     pub(super) runtime_evidence: RuntimeEvidence,
     pub(super) wrong_bytes: WrongBytesRecords,
@@ -146,6 +147,7 @@ impl StoreInner {
             records: Mutex::new(records),
             senders: Mutex::new(senders),
             events: broadcast::Sender::new(EVENTS),
+            name_changes: Default::default(),
             checks: CorruptionChecks::default(),
             runtime_evidence: RuntimeEvidence::default(),
             metrics,

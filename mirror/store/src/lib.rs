@@ -313,8 +313,13 @@ impl ContentStore {
         tag: &Tag,
         record: &TagRecord,
     ) -> Result<(), StoreError> {
-        self.inner
-            .record(|records| records.set_tag(repository, tag, record, now_ms()))
+        self.inner.record(|records| {
+            let known = records.tag(repository, tag, now_ms());
+            if known.is_none_or(|known| known.digest != record.digest) {
+                self.inner.name_changes.send_replace(());
+            }
+            records.set_tag(repository, tag, record, now_ms())
+        })
     }
 
     /// The repositories of which the content is known to be part.

@@ -1,4 +1,5 @@
-//! Which registries have sent a content to an anonymous request. Only that makes it public under a registry's name.
+//! Which registries have sent a content to an anonymous request. Only that makes it public under a registry's name. In the
+//! store for private content, the senders have sent it to a login.
 //!
 //! The records are in a table of the index that versions up to 0.3.0 ignore. What those versions have stored, except
 //! for imports, becomes *presumed* public when the store opens. The record of held content is never dropped.
@@ -47,6 +48,10 @@ impl Senders {
 
     pub fn contains(&self, registry: &RegistryName) -> bool {
         self.registries.contains(registry)
+    }
+
+    pub fn has_registry(&self) -> bool {
+        !self.registries.is_empty()
     }
 
     pub fn is_presumed(&self) -> bool {

@@ -47,6 +47,14 @@ impl ContentStore {
         Some(self.inner.records.lock().withdrawals.0.get(&key)?.at_ms)
     }
 
+    /// All withdrawals, with their times.
+    pub fn withdrawals(&self) -> Vec<(Repository, Option<ResolveTarget>, u64)> {
+        let records = self.inner.records.lock();
+        let all = records.withdrawals.0.iter();
+        all.map(|((repository, target), it)| (repository.clone(), target.clone(), it.at_ms))
+            .collect()
+    }
+
     /// Records that upstream refused `target` at `at_ms`. If that outdates a record of this node, waits until it is
     /// durable, and returns true.
     pub async fn withdraw(
@@ -84,6 +92,7 @@ impl ContentStore {
             }
             changes
         }));
+        self.inner.name_changes.send_replace(());
         if outdates {
             let inner = self.inner.clone();
             let written = blocking(move || inner.index.commit(Vec::new())).await;
@@ -109,6 +118,7 @@ impl ContentStore {
                     self.inner
                         .record(|records| vec![records.withdrawals.remove(&key)]),
                 );
+                self.inner.name_changes.send_replace(());
                 true
             }
         }

@@ -48,8 +48,17 @@ impl SwarmKey {
                 sample,
             ],
         );
+        Self::from_secret(secret)
+    }
+
+    /// For a key that a holder has sent in a registry outage.
+    pub fn from_secret(secret: [u8; 32]) -> Self {
         let task = Digest::private_task(&mac(&secret, &[b"task"]));
         Self { secret, task }
+    }
+
+    pub fn secret(&self) -> [u8; 32] {
+        self.secret
     }
 
     pub fn task(&self) -> TaskId {

@@ -6,6 +6,7 @@ mod connection_pool;
 mod head;
 mod holds;
 mod imports;
+mod outage;
 mod proofs;
 mod reachability;
 mod runs;

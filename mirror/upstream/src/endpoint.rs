@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::credentials::Keyring;
+use crate::down_probe::DownProbes;
 use crate::error::UpstreamFault;
 use crate::known_challenges::KnownChallenges;
 use crate::request::{EndpointChoice, RegistryRequest};
@@ -30,6 +31,7 @@ pub(super) struct Endpoint {
     pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
     pub(super) challenges: KnownChallenges,
+    pub(super) down_probes: DownProbes,
     pub(super) stop: CancellationToken,
     pub(super) is_cache: bool,
     demotion: Mutex<Backoff>,
@@ -50,6 +52,7 @@ impl Endpoint {
             tokens: Tokens::new(Keyring::new(setup, &transport.origin)),
             transport,
             challenges: KnownChallenges::default(),
+            down_probes: DownProbes::default(),
             stop,
             is_cache,
             demotion: Mutex::default(),

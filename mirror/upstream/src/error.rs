@@ -437,7 +437,7 @@ pub(super) fn caused_by<Cause: std::error::Error + 'static>(
 }
 
 /// Whether the status is a transient server error.
-fn is_failure(status: StatusCode) -> bool {
+pub(super) fn is_failure(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
         || status == StatusCode::REQUEST_TIMEOUT
 }

@@ -116,7 +116,7 @@ pub(super) fn repository_at(url: &Url) -> Option<&str> {
 }
 
 /// A token request by the distribution token specification.
-fn query(service_url: &Url, parameters: &[(&str, String)]) -> Request {
+pub(super) fn query(service_url: &Url, parameters: &[(&str, String)]) -> Request {
     let mut url = service_url.clone();
     for (name, value) in parameters {
         // A challenge separates its scopes with spaces, and a query repeats the parameter.

@@ -42,6 +42,7 @@ fn a_report_survives_the_wire() {
         removed: vec![held().key],
         facts: vec![Arc::new(facts)],
         omitted: 2,
+        outage: Some(Arc::default()),
         runtime: Some(RuntimeImages {
             is_readable: true,
             whole: vec![held().key.digest],

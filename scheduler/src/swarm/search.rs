@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
-use darner_proto::scheduler::{SchedulerMessage, WantedNodes};
+use darner_proto::scheduler::{MAX_FOUND, SchedulerMessage, WantedNodes};
 use darner_proto::timeouts;
 
 use super::{SchedulerState, SessionId, mix, mix_digest};
@@ -26,8 +26,6 @@ const MAX_QUERIES: usize = 256;
 const MAX_FINDS: usize = 4096;
 /// Pending lookups per node, so that one node cannot starve the rest.
 const MAX_FINDS_PER_NODE: usize = 64;
-/// Holders named in one answer.
-const MAX_FOUND: usize = 8;
 /// Holders considered for one answer.
 const MAX_CONSIDERED: usize = 256;
 

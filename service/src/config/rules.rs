@@ -2,7 +2,8 @@
 
 use darner_proto::gossip::{MAX_LABEL_BYTES, labels_fit};
 use darner_proto::id::Role;
-use darner_proto::name::RegistryName;
+use darner_proto::name::{DOCKER_HUB, RegistryName};
+use darner_proto::outage::scope::MAX_PATTERNS;
 
 use super::ProcessCommand;
 use super::read::SettingsReader;
@@ -20,6 +21,7 @@ const TOKEN: &str = "identity.token_file";
 pub(super) fn check(command: ProcessCommand, settings: &Settings, reader: &SettingsReader) {
     default_upstream_is_known(settings, reader);
     logins_are_safe(command, settings, reader);
+    outage_settings_have_effect(settings, reader);
     plain_text_is_explicit(command, settings, reader);
     has_an_identity(command, settings, reader);
     listed_tokens(command, settings, reader);
@@ -29,6 +31,30 @@ pub(super) fn check(command: ProcessCommand, settings: &Settings, reader: &Setti
     one_end_of_a_relay(settings, reader);
     pods_have_networks(settings, reader);
     labels_fit_gossip(command, settings, reader);
+}
+
+/// An operator sets these in a hurry, and must not wait for a setting that does nothing.
+fn outage_settings_have_effect(settings: &Settings, reader: &SettingsReader) {
+    let patterns = &settings.registry.open_in_outage;
+    if patterns.len() > MAX_PATTERNS {
+        let message = format!("has more than {MAX_PATTERNS} patterns: join them with *");
+        reader.fault_of("registry.open_in_outage", message);
+    }
+    if !patterns.is_empty() && settings.store.private_capacity == Some(0) {
+        let message = "needs a store for private content: remove [store] private_capacity = 0";
+        reader.fault_of("registry.open_in_outage", message.to_owned());
+    }
+    for name in &settings.registry.assume_down {
+        if name.clone().without_alias() != *name {
+            let message = format!("{name} is another name of {DOCKER_HUB}: write {DOCKER_HUB}");
+            reader.fault_of("registry.assume_down", message);
+        } else if !patterns.iter().any(|pattern| pattern.is_in(name)) {
+            let message = format!(
+                "opens nothing of {name}: list its repositories in [registry] open_in_outage, such as \"{name}/*\""
+            );
+            reader.fault_of("registry.assume_down", message);
+        }
+    }
 }
 
 fn one_database(settings: &Settings, reader: &SettingsReader) {

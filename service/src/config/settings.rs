@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use darner_proto::id::{DEFAULT_WEIGHT, HostId, MAX_WEIGHT, Role, parse_address};
 use darner_proto::name::RegistryName;
+use darner_proto::oci::ImageName;
+use darner_proto::outage::scope::RepositoryPattern;
 use humantime::format_duration;
 use ipnet::IpNet;
 
@@ -117,6 +119,12 @@ settings! {
         /// Registries whose users may log in at the mirror, as Podman, CRI-O, Skopeo and Buildah do. `/v2/` then
         /// requires a token, which may be anonymous. Needs `tls` unless `listen` is loopback.
         logins: Vec<RegistryName> = value(List, parse::names).or_empty(),
+        /// Private repositories that every client may pull from the cluster while their registry is down:
+        /// `["harbor.example/team/*"]`, or `["*"]`. Set it on all mirrors and seeds.
+        open_in_outage: Vec<RepositoryPattern> = value(List, parse::names).or_empty(),
+        /// Registries that count as down for `open_in_outage` without a probe, even if they respond with 401. The node is
+        /// degraded while this is set.
+        assume_down: Vec<RegistryName> = value(List, parse::names).or_empty(),
     }
 
     /// `[[pin]]`. The manager checks the values, as it does for its API.
@@ -257,6 +265,8 @@ settings! {
         mirror_daemon_set: Option<String> = value(Text, parse::kubernetes_daemon_set).optional(),
         /// Manager: the same for seeds.
         seed_stateful_set: Option<String> = value(Text, parse::kubernetes_stateful_set).optional(),
+        /// Manager: the mirrors' image. `darner images --outage` warns if new nodes need its registry.
+        mirror_image: Option<ImageName> = value(Text, parse::named).optional(),
         /// Manager: namespaces allowed for jobs' pre-pull pods. The first is the default.
         unpack_namespaces: Vec<String> = value(List, parse::kubernetes_namespaces).or_empty(),
         /// Manager or controller: pre-pulls new images of annotated workloads.

@@ -15,6 +15,7 @@ use darner_proto::holdings::{
     MAX_REPORT, RuntimeImages,
 };
 use darner_proto::id::Host;
+use darner_proto::outage::report::OutageReport;
 use darner_proto::wire;
 use darner_proto::wire::catalog_client::CatalogClient;
 use tokio::sync::watch;
@@ -45,6 +46,7 @@ pub struct HoldingsSnapshot {
     pub facts: HashMap<Digest, Arc<ImageFacts>>,
     /// How many more images are held than listed here.
     pub left_off: u32,
+    pub outage: Arc<OutageReport>,
 }
 
 /// Clones share the current snapshot.
@@ -184,6 +186,7 @@ struct HoldingsReporter {
     left_off: u32,
     runtime: RuntimeImages,
     reported_runtime: RuntimeImages,
+    reported_outage: Option<Arc<OutageReport>>,
     wanted: BTreeSet<Digest>,
     described: HashMap<Digest, Arc<ImageFacts>>,
 }
@@ -220,11 +223,14 @@ impl HoldingsReporter {
                 .collect(),
             omitted: now.left_off,
             runtime: (self.runtime != self.reported_runtime).then(|| self.runtime.clone()),
+            outage: (self.reported_outage.as_ref() != Some(&now.outage))
+                .then(|| now.outage.clone()),
         };
         let is_unchanged = report.held.is_empty()
             && report.removed.is_empty()
             && report.facts.is_empty()
             && report.runtime.is_none()
+            && report.outage.is_none()
             && report.omitted == self.left_off;
         (report.is_full_report || self.is_list_open || !is_unchanged).then_some(report)
     }
@@ -242,6 +248,7 @@ impl HoldingsReporter {
         if let Some(runtime) = report.runtime {
             self.reported_runtime = runtime;
         }
+        self.reported_outage = report.outage.or(self.reported_outage.take());
         for held in report.held {
             self.reported.insert(held.key, held);
         }

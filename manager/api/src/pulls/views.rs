@@ -131,8 +131,11 @@ fn explanation(record: &PullRecord) -> String {
     )
 }
 
-/// Most reasons describe an ordinary pull, so only those of a stale answer get a text.
+/// Most reasons describe an ordinary pull, so only those of an outage get a text.
 fn resolution_text(resolution: &str) -> String {
+    if resolution == darner_proto::pulls::OPENED_IN_OUTAGE {
+        return " The registry was down, so this private image was served without a check of access (open_in_outage).".to_owned();
+    }
     if !resolution.starts_with("stale_") {
         return String::new();
     }

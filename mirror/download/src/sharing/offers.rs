@@ -34,6 +34,8 @@ pub(super) enum SampleSource {
     Store(RegistryName),
     /// The repository's registry, which may have invented it.
     Upstream(Repository),
+    /// A peer has sent the key for this repository in an outage, and may have invented it.
+    Peer(Repository),
 }
 
 #[derive(Debug, Default)]
@@ -53,8 +55,14 @@ impl SampleSource {
     pub(super) fn registry(&self) -> &RegistryName {
         match self {
             Self::Store(registry) => registry,
-            Self::Upstream(repository) => &repository.registry,
+            Self::Upstream(repository) | Self::Peer(repository) => &repository.registry,
         }
+    }
+}
+
+impl PrivateOffer {
+    pub(super) fn is_of_peer(&self) -> bool {
+        matches!(self.sampled, SampleSource::Peer(_))
     }
 }
 
@@ -75,6 +83,27 @@ impl PrivateOffers {
 
     pub(super) fn get(&self, task: &TaskId) -> Option<PrivateOffer> {
         Some(self.0.lock().by_task.get(task)?.0.clone())
+    }
+
+    pub(super) fn remove(&self, task: &TaskId) {
+        let table = &mut *self.0.lock();
+        if let Some((offer, _)) = table.by_task.remove(task)
+            && let Some(blob) = table.by_digest.get_mut(&offer.digest)
+        {
+            blob.tasks.retain(|other| other != task);
+        }
+    }
+
+    /// The offers of a blob under keys that peers have sent.
+    pub(super) fn of_peers(&self, digest: &Digest) -> Vec<PrivateOffer> {
+        let table = self.0.lock();
+        let tasks = table
+            .by_digest
+            .get(digest)
+            .into_iter()
+            .flat_map(|blob| &blob.tasks);
+        let offers = tasks.filter_map(|task| Some(&table.by_task.get(task)?.0));
+        offers.filter(|offer| offer.is_of_peer()).cloned().collect()
     }
 
     /// Adds or replaces an offer. Now and then it drops those of blobs that are neither stored nor `is_running`.

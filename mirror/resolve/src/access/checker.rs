@@ -237,6 +237,24 @@ impl AccessChecker {
         elsewhere
     }
 
+    /// Records that upstream has refused a login a manifest, whether this node knows that or not. Other nodes may hold it, and
+    /// must not give it out in an outage.
+    pub async fn record_withdrawal(
+        &self,
+        (repository, target): (&Repository, &ResolveTarget),
+        status: StatusCode,
+        requested_ms: u64,
+    ) {
+        // A client can cause a 400 or a 406 with its own headers.
+        let is_of_registry = matches!(status.as_u16(), 404 | 410 | 412 | 451);
+        if matches!(target, ResolveTarget::Manifest(_)) && is_of_registry {
+            self.access
+                .store()
+                .withdraw(repository, Some(target), requested_ms)
+                .await;
+        }
+    }
+
     /// Whether clients with credentials were given `target`, or a manifest that lists it.
     pub fn knows(&self, repository: &Repository, target: &ResolveTarget) -> bool {
         self.known(repository, target).is_some()

@@ -16,7 +16,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use darner_mirror_store::{ContentStore, LinkRecord, RecordsToRemove, RuntimeFileOutcome};
+use bytes::Bytes;
+use darner_mirror_store::{ContentStore, LinkRecord, RecordsToRemove, RuntimeFileOutcome, Senders};
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use parking_lot::{Mutex, MutexGuard};
@@ -171,6 +172,59 @@ impl PrivateLinks {
         }
         for (repository, link) in self.suspended.lock().remove(digest).unwrap_or_default() {
             log_store_failure(self.store.add_links(&repository, &[(*digest, link)]));
+        }
+    }
+
+    /// Links a content whose bytes another node has given out for the repository in an outage, and stores `bytes` if given.
+    pub async fn add_received(
+        &self,
+        repository: &Repository,
+        digest: &Digest,
+        link: &LinkRecord,
+        bytes: Option<Bytes>,
+    ) {
+        // What the registry has said about the content stays.
+        let is_linked = self.get(repository, digest).is_some()
+            || self.add(repository, digest, link, LinkEvidence::Bytes);
+        if let Some(bytes) = bytes.filter(|_| is_linked)
+            && let Some(_permit) = self.open(repository, digest)
+        {
+            log_store_failure(self.store.put(digest, bytes).await);
+        }
+    }
+
+    /// Starts to download a content from other nodes in an outage, before it is linked. `None` if it is being read for another
+    /// registry.
+    pub fn open_unlinked(
+        &self,
+        repository: &Repository,
+        digest: &Digest,
+    ) -> Option<PrivateReadPermit> {
+        let mut opened = self.opened();
+        let linked = self.store.links_to(digest).into_iter();
+        let others = linked.filter(|(other, _)| other.registry != repository.registry);
+        let others: Vec<_> = others.map(|(other, _)| (other, *digest)).collect();
+        if !others.is_empty() && self.store.size_of(digest).is_none() {
+            if opened.contains_key(digest) || !self.store.clear(digest) {
+                return None;
+            }
+            self.forget_claims(others);
+        }
+        *opened.entry(*digest).or_default() += 1;
+        Some(PrivateReadPermit {
+            links: self.clone(),
+            digest: *digest,
+        })
+    }
+
+    /// Records which registries have sent a stored content. After a restart, only that ties the runtime's file to its links.
+    pub fn keep_senders(&self, digest: &Digest) {
+        let _opened = self.opened();
+        if self.store.size_of(digest).is_some() {
+            for (repository, _) in self.store.links_to(digest) {
+                self.store
+                    .add_senders(digest, &Senders::only(&repository.registry));
+            }
         }
     }
 

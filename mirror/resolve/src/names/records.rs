@@ -56,6 +56,17 @@ struct RecordLifetimes {
 }
 
 impl StalenessLimit {
+    fn lifetimes(self, upstream: &Upstream) -> RecordLifetimes {
+        let (tag, public) = match self {
+            Self::Removed => (upstream.keep_removed(), upstream.keep_removed()),
+            Self::Fresh | Self::Stretched => (upstream.tag_stale(), public_stale_for(upstream)),
+        };
+        RecordLifetimes {
+            tag: (upstream.tag_ttl(), tag),
+            public: (PUBLIC_FOR, public),
+        }
+    }
+
     fn admits(self, state: RecordFreshness) -> bool {
         match self {
             Self::Fresh => state == RecordFreshness::Fresh,
@@ -111,16 +122,7 @@ impl Records {
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
         let upstream = self.upstream(repository)?;
-        let (tag, public) = match limit {
-            StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
-            StalenessLimit::Fresh | StalenessLimit::Stretched => {
-                (upstream.tag_stale(), public_stale_for(&upstream))
-            }
-        };
-        let lifetimes = RecordLifetimes {
-            tag: (upstream.tag_ttl(), tag),
-            public: (PUBLIC_FOR, public),
-        };
+        let lifetimes = limit.lifetimes(&upstream);
         let confirmed_for = match (target, limit) {
             (ResolveTarget::Manifest(Reference::Digest(digest)), StalenessLimit::Fresh) => {
                 Some(self.confirmed_for(repository, digest).await?)
@@ -137,6 +139,25 @@ impl Records {
         found.unchallenged =
             !found.content.is_empty() && !upstream.challenges(&repository.name).await;
         Some(found)
+    }
+
+    /// When [`Records::held`] stops serving the repository in an outage, or a tag of it. This does not count as a use.
+    pub(super) fn served_until_ms(
+        &self,
+        repository: &Repository,
+        tag: Option<(&Tag, &TagRecord)>,
+    ) -> Option<u64> {
+        let lifetimes = StalenessLimit::Stretched.lifetimes(&self.upstream(repository)?);
+        let end = |at_ms: u64, lasts| at_ms.min(now_ms()).saturating_add(freshness::millis(lasts));
+        let public_end = end(self.store.public_since(repository)?, lifetimes.public.1);
+        Some(tag.map_or(public_end, |(tag, record)| {
+            let seen_ms = self
+                .store
+                .tag_renewed_at(repository, tag)
+                .unwrap_or(0)
+                .max(record.checked_ms);
+            public_end.min(end(seen_ms, lifetimes.tag.1))
+        }))
     }
 
     /// The time since upstream confirmed a manifest; `None` if that is too long ago.

@@ -25,7 +25,7 @@ pub(crate) enum ConnectCause {
 }
 
 impl ConnectCause {
-    pub(super) fn of(error: &(dyn Error + 'static), uses_proxy: bool) -> Self {
+    pub(crate) fn of(error: &(dyn Error + 'static), uses_proxy: bool) -> Self {
         let has_kind = |kinds: &[io::ErrorKind]| {
             let mut errors = causes(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
             errors.any(|error| kinds.contains(&error.kind()))

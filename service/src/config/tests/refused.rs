@@ -569,6 +569,43 @@ fn a_registry_with_logins_is_known_or_may_come_with_the_managers_rules() {
 }
 
 #[test]
+fn a_setting_for_outages_that_would_open_nothing_is_refused() {
+    let mirror = |settings: &str| {
+        given(&format!("[registry]\n{settings}"))
+            .set(INSECURE)
+            .set("pieces.advertise=10.0.0.5:7421")
+    };
+    let listed = "open_in_outage = [\"a.example/team/*\"]\n";
+    let many = format!("open_in_outage = {:?}", vec!["a.example/app"; 257]);
+    for (settings, fault) in [
+        (
+            "assume_down = [\"a.example\"]".to_owned(),
+            "opens nothing of a.example",
+        ),
+        (
+            format!("{listed}assume_down = [\"b.example\"]"),
+            "opens nothing of b.example",
+        ),
+        (
+            format!("{listed}[store]\nprivate_capacity = 0"),
+            "needs a store for private content",
+        ),
+        (many, "more than 256 patterns"),
+    ] {
+        mirror(&settings).refused(ProcessCommand::Mirror, "darner.toml:", fault);
+    }
+    let assumed = mirror(&format!("{listed}assume_down = [\"a.example\"]"));
+    assert_eq!(
+        assumed
+            .load(ProcessCommand::Mirror)
+            .registry
+            .assume_down
+            .len(),
+        1
+    );
+}
+
+#[test]
 fn an_invalid_route_is_refused() {
     let faults = given(
         r#"[proxy]

@@ -27,6 +27,7 @@ fn facts(n: u32, platform: &str) -> Arc<ImageFacts> {
 fn snapshot(images: impl IntoIterator<Item = u32>) -> HoldingsSnapshot {
     let images: Vec<_> = images.into_iter().collect();
     HoldingsSnapshot {
+        outage: Arc::default(),
         images: images
             .iter()
             .map(|n| (key(*n), held(*n, &[true])))

@@ -1,0 +1,386 @@
+//! `[registry] open_in_outage` and `assume_down`: what they open, to which client, and when.
+
+use std::fs;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::commands::operator::{self, run_darner};
+use darner_e2e::darner::{Darner, TestSettings};
+use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::wait;
+use darner_mock::{MockRequest, MockResponse, MockServer, RegistryContent};
+use parking_lot::Mutex;
+
+const HOST: &str = "company.test";
+const MEMBER: &str = "token-of-a-member";
+const SETTING: &str = "registry.open_in_outage";
+const LISTED: &str = "company.test/team/*";
+const LAYER_SIZE: usize = 300 << 10;
+
+/// The status for the paths that contain the text.
+type Failure = Option<(u16, &'static str)>;
+
+/// Only repositories below `public/` are open to anonymous tokens.
+struct Company {
+    content: RegistryContent,
+    failure: Arc<Mutex<Failure>>,
+    server: MockServer,
+}
+
+impl Company {
+    fn start() -> Self {
+        let (content, failure) = (RegistryContent::default(), Arc::<Mutex<Failure>>::default());
+        let (served, failing) = (content.clone(), failure.clone());
+        let server = MockServer::start(move |request| respond(&served, *failing.lock(), request));
+        Self {
+            content,
+            failure,
+            server,
+        }
+    }
+
+    fn push(&self, repository: &str, layers: &[&str]) -> TestImage {
+        let layers = Vec::from_iter(
+            layers
+                .iter()
+                .map(|name| GeneratedLayer::file(name, LAYER_SIZE)),
+        );
+        ImageMaker::new(&self.content, repository).push("v1", &layers)
+    }
+
+    fn fail(&self, failure: Failure) {
+        *self.failure.lock() = failure;
+    }
+
+    async fn cluster(
+        &self,
+        scene: &Scene,
+        mirrors: usize,
+        change: impl Fn(&str, TestSettings) -> TestSettings,
+    ) -> Result<TestCluster> {
+        let settings = |name: &str, settings: TestSettings| {
+            change(name, settings.upstream(HOST, &self.server.url()))
+        };
+        TestCluster::builder(scene, seeds(0).mirrors(mirrors))
+            .settings(settings)
+            .start()
+            .await
+    }
+}
+
+fn respond(content: &RegistryContent, failure: Failure, request: &MockRequest) -> MockResponse {
+    let challenge = format!(
+        r#"Bearer realm="http://{}/token",service="company""#,
+        request.header("host")
+    );
+    let challenge = MockResponse::refusal(401).with("www-authenticate", challenge);
+    let token = request.header("authorization").strip_prefix("Bearer ");
+    match failure.filter(|(_, part)| request.path.contains(part)) {
+        Some((status, _)) => MockResponse::refusal(status),
+        None if request.path == "/token" => {
+            MockResponse::typed(200, "application/json", r#"{"token":"anonymous"}"#)
+        }
+        None if token == Some(MEMBER)
+            || token.is_some() && request.path.starts_with("/v2/public/") =>
+        {
+            content.respond(request)
+        }
+        None => challenge,
+    }
+}
+
+fn listing(_: &str, settings: TestSettings) -> TestSettings {
+    settings.set(SETTING, vec![LISTED])
+}
+
+/// Requests each part as containerd does, which pings no `/v2/`.
+async fn pull(client: TestClient, image: &TestImage) -> Result<()> {
+    let (client, head) = client.resolve(&image.repository, &image.tag).await?;
+    ensure!(head.status == 200, "{}", head.describe());
+    ensure!(
+        head.header("docker-content-digest")? == image.digest.to_string(),
+        "another image"
+    );
+    for (kind, blobs) in [("manifests", &image.manifests), ("blobs", &image.blobs)] {
+        for blob in blobs {
+            let answer = client
+                .get(&format!("{}/{kind}/{}", image.repository, blob.digest))
+                .await?;
+            ensure!(
+                blob.digest.matches(&answer.body),
+                "{kind}: {}",
+                answer.describe()
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn pull_as_member(node: &Darner, image: &TestImage) -> Result<()> {
+    pull(TestClient::new(node, HOST)?.with_token(MEMBER), image).await
+}
+
+/// A holder announces an image a moment after its pull.
+async fn pull_without_login(node: &Darner, image: &TestImage) -> Result<()> {
+    let pulled = async || pull(TestClient::new(node, HOST)?, image).await;
+    match wait::until("the pull", async || pulled().await.ok()).await {
+        Ok(()) => Ok(()),
+        Err(_) => pulled().await,
+    }
+}
+
+async fn check_is_closed(client: &TestClient, image: &TestImage) -> Result<()> {
+    let (client, _) = client.resolve(&image.repository, &image.tag).await?;
+    let manifests = [image.tag.clone(), image.digest.to_string()]
+        .map(|it| format!("{}/manifests/{it}", image.repository));
+    for path in image
+        .blobs
+        .iter()
+        .map(|blob| image.blob_path(blob))
+        .chain(manifests)
+    {
+        ensure!(client.get(&path).await?.status != 200, "{path} is open");
+    }
+    Ok(())
+}
+
+async fn check_is_closed_at(node: &Darner, image: &TestImage) -> Result<()> {
+    check_is_closed(&TestClient::new(node, HOST)?, image)
+        .await
+        .context(node.name().to_owned())
+}
+
+#[test]
+fn a_listed_image_opens_only_while_the_registry_is_down_for_everyone() {
+    scene::run("open_in_outage", async |scene| {
+        let company = Company::start();
+        let (listed, other) = (
+            company.push("team/app", &["a", "b"]),
+            company.push("bank/app", &["c"]),
+        );
+        let settings = |name: &str, settings| match name {
+            "mirror-3" => settings,
+            _ => listing(name, settings)
+                .set("pods.listen", "127.0.0.1:0")
+                .set("pods.networks", vec!["127.0.0.0/8"]),
+        };
+        let cluster = company.cluster(scene, 3, settings).await?;
+        let [holder, receiver, unlisting] = &cluster.mirrors[..] else {
+            unreachable!()
+        };
+        pull_as_member(holder, &listed).await?;
+        pull_as_member(holder, &other).await?;
+
+        company.fail(Some((503, "")));
+        pull_without_login(receiver, &listed).await?;
+        pull(
+            TestClient::new(receiver, HOST)?.with_credentials("stranger", "wrong"),
+            &listed,
+        )
+        .await?;
+        check_is_closed_at(receiver, &other).await?;
+        check_is_closed_at(unlisting, &listed).await?;
+        check_is_closed(&TestClient::at(&receiver.url("pods")?, HOST)?, &listed).await?;
+        for (node, receiver) in [(receiver, "client"), (holder, "node")] {
+            let opened = node
+                .metrics()
+                .await?
+                .sum("darner_private_opened_in_outage_total", receiver);
+            ensure!(opened >= 4.0, "{receiver}: {opened}");
+        }
+        let is_marked = async || {
+            receiver
+                .pulls()
+                .await
+                .ok()
+                .filter(|it| format!("{it:?}").contains("opened_in_outage"))
+        };
+        wait::until("a marked record", is_marked).await?;
+
+        company.fail(None);
+        check_is_closed_at(receiver, &listed).await?;
+        // Longer than a failed probe stands.
+        tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+        for failure in [(500, "/team/app/"), (429, "")] {
+            company.fail(Some(failure));
+            let (_, head) = TestClient::new(receiver, HOST)?
+                .resolve(&listed.repository, &listed.tag)
+                .await?;
+            ensure!(head.status != 200, "{failure:?} opens the image");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_manifest_opens_a_public_layer_and_no_layer_of_an_unlisted_repository() {
+    scene::run("open_in_outage_layers", async |scene| {
+        let company = Company::start();
+        let (public, bank) = (
+            company.push("public/base", &["base"]),
+            company.push("bank/app", &["secret"]),
+        );
+        let (app, thief) = (
+            company.push("team/app", &["base", "own"]),
+            company.push("team/thief", &["secret"]),
+        );
+        let mut cluster = company.cluster(scene, 3, listing).await?;
+        let holder = &cluster.mirrors[0];
+        pull(TestClient::new(holder, HOST)?, &public).await?;
+        pull_as_member(holder, &bank).await?;
+        // A runtime does not request the layers that it has.
+        let (member, secret) = (
+            TestClient::new(holder, HOST)?.with_token(MEMBER),
+            bank.own_layers()?[0],
+        );
+        for image in [&app, &thief] {
+            let has = [&public, &bank].map(|it| Ok::<_, anyhow::Error>(it.own_layers()?[0].digest));
+            let mut lacking = image.clone();
+            lacking
+                .blobs
+                .retain(|blob| !has.iter().flatten().any(|it| *it == blob.digest));
+            pull(member.clone(), &lacking).await?;
+        }
+
+        company.fail(Some((503, "")));
+        pull_without_login(&cluster.mirrors[1], &app).await?;
+        for node in &cluster.mirrors[..2] {
+            let answer = TestClient::new(node, HOST)?
+                .get(&thief.blob_path(secret))
+                .await?;
+            ensure!(
+                answer.status != 200,
+                "{} serves the bank's layer",
+                node.name()
+            );
+        }
+        // What a node has received outlasts its holder.
+        cluster.mirrors[0].stop().await?;
+        pull_without_login(&cluster.mirrors[2], &app).await
+    });
+}
+
+#[test]
+fn a_tag_resolves_to_the_newest_record_among_many_holders_until_a_client_meets_its_deletion() {
+    scene::run("open_in_outage_tags", async |scene| {
+        let company = Company::start();
+        let old = company.push("team/app", &["old"]);
+        let cluster = company.cluster(scene, 12, listing).await?;
+        let (receivers, holders) = cluster.mirrors.split_at(2);
+        for holder in holders {
+            pull_as_member(holder, &old).await?;
+        }
+        let new = company.push("team/app", &["new"]);
+        pull_as_member(&holders[0], &new).await?;
+        company.fail(Some((503, "")));
+        pull_without_login(&receivers[0], &new).await?;
+
+        company.fail(None);
+        company.content.untag("team/app", "v1");
+        ensure!(pull_as_member(&receivers[1], &new).await.is_err());
+        company.fail(Some((503, "")));
+        let client = TestClient::new(&receivers[0], HOST)?;
+        let is_withheld = async || {
+            client
+                .resolve("team/app", "v1")
+                .await
+                .ok()
+                .filter(|it| it.1.status != 200)
+        };
+        wait::until("the deletion to win", is_withheld).await?;
+        ensure!(
+            client
+                .get(&format!("team/app/manifests/{}", new.digest))
+                .await?
+                .status
+                == 200
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn the_settings_work_when_they_are_first_set_while_the_registry_refuses() {
+    scene::run("assume_down", async |scene| {
+        let company = Company::start();
+        let (listed, other) = (
+            company.push("team/app", &["a"]),
+            company.push("bank/app", &["b"]),
+        );
+        let mut cluster = company.cluster(scene, 2, |_, settings| settings).await?;
+        operator::set_up(scene, &cluster.manager)?;
+        pull_as_member(&cluster.mirrors[0], &listed).await?;
+        pull_as_member(&cluster.mirrors[0], &other).await?;
+        until_printed(scene, &["images", "--outage"], 3, "0 of 2 images would still pull\nno       company.test/bank/app:v1: private and not listed\n").await?;
+
+        let mut restart = async |index: usize| {
+            let node = &mut cluster.mirrors[index];
+            let path = scene.path(format!("{}.toml", node.name()));
+            let mut settings: toml::Table = fs::read_to_string(&path)?.parse()?;
+            let registry = settings["registry"]
+                .as_table_mut()
+                .context("no [registry]")?;
+            registry.insert("open_in_outage".to_owned(), vec![LISTED].into());
+            registry.insert("assume_down".to_owned(), vec![HOST].into());
+            fs::write(path, settings.to_string())?;
+            node.stop().await?;
+            node.restart().await
+        };
+        restart(1).await?;
+        restart(0).await?;
+        until_printed(
+            scene,
+            &["images", "--outage", "team/app:v1"],
+            0,
+            "1 of 1 image would still pull\nwarning  only one node holds",
+        )
+        .await?;
+        pull_without_login(&cluster.mirrors[1], &listed).await?;
+        check_is_closed_at(&cluster.mirrors[1], &other).await?;
+        until_printed(scene, &["status"], 3, "assume_down").await
+    });
+}
+
+#[test]
+fn a_holder_gives_nothing_unless_it_finds_the_registry_down_and_shares_private_images() {
+    scene::run("open_in_outage_holders", async |scene| {
+        let company = Company::start();
+        let images = ["probing", "keeping", "giving"]
+            .map(|name| company.push(&format!("team/{name}"), &[name]));
+        let settings = |name: &str, settings| {
+            let settings =
+                listing(name, settings).of_upstream("keep_private_on_node", name == "mirror-2");
+            match name {
+                "mirror-1" => settings,
+                _ => settings.set("registry.assume_down", vec![HOST]),
+            }
+        };
+        let cluster = company.cluster(scene, 4, settings).await?;
+        for (holder, image) in cluster.mirrors.iter().zip(&images) {
+            pull_as_member(holder, image).await?;
+        }
+        let receiver = &cluster.mirrors[3];
+        pull_without_login(receiver, &images[2]).await?;
+        check_is_closed_at(receiver, &images[0]).await?;
+        check_is_closed_at(receiver, &images[1]).await?;
+        pull_without_login(&cluster.mirrors[1], &images[1]).await
+    });
+}
+
+async fn until_printed(scene: &Scene, arguments: &[&str], status: i32, text: &str) -> Result<()> {
+    let check = || {
+        let output = run_darner(scene, arguments, "")?;
+        ensure!(
+            output.status.code() == Some(status)
+                && String::from_utf8_lossy(&output.stdout).contains(text),
+            "{arguments:?}: {output:?}"
+        );
+        Ok(())
+    };
+    wait::until_true(text, || check().is_ok())
+        .await
+        .or_else(|_| check())
+}

@@ -1,0 +1,182 @@
+//! Tells the schedulers under which [`keys`] this node has something to say in an outage.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_store::{ContentStore, StoreSubscription, TagRecord};
+use darner_mirror_swarm::sessions::SessionInput;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::outage::tags::TagClaim;
+use darner_proto::peer::ResolveTarget;
+use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
+use futures_util::future::select_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::RuntimeView;
+use super::holder::HolderRules;
+use super::keys::{self, ConfirmedPeriod};
+use crate::{ContentService, PrivateContent};
+
+/// A pull then causes only a few scans, and is covered right after its end.
+const DEBOUNCE: Duration = Duration::from_millis(100);
+/// For changes that have no event: a tag that is confirmed again, a new link to stored content, and new rules.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Waits for the changes that decide what a node would give out in an outage.
+#[derive(Debug)]
+pub struct OutageChanges {
+    stores: Vec<(StoreSubscription, watch::Receiver<()>)>,
+    runtime: watch::Receiver<Arc<RuntimeView>>,
+}
+
+impl OutageChanges {
+    pub async fn next(&mut self) {
+        let of_stores = self.stores.iter_mut().flat_map(|(events, names)| {
+            [
+                events.recv().map(drop).boxed(),
+                names.changed().map(drop).boxed(),
+            ]
+        });
+        select_all(of_stores.chain([self.runtime.changed().map(drop).boxed()])).await;
+    }
+
+    pub fn skip_pending(&mut self) {
+        self.runtime.mark_unchanged();
+        for (events, names) in &mut self.stores {
+            events.skip_pending();
+            names.mark_unchanged();
+        }
+    }
+}
+
+impl ContentService {
+    /// The service must outlive the result.
+    pub fn outage_changes(&self) -> OutageChanges {
+        let stores = [
+            Some(&self.0.public.parts().store),
+            self.0.private.as_ref().map(PrivateContent::store),
+        ];
+        let watch = |store: &ContentStore| (store.events(), store.name_changes());
+        OutageChanges {
+            stores: stores.into_iter().flatten().map(watch).collect(),
+            runtime: self.0.outage.0.runtime.subscribe(),
+        }
+    }
+
+    /// Runs until the process drains. Without `open_in_outage` it does nothing.
+    pub async fn announce_for_outages(self, shutdown: ProcessShutdown) {
+        if self.0.outage.0.patterns.is_empty() {
+            return;
+        }
+        let scans = async {
+            let mut changes = self.outage_changes();
+            loop {
+                changes.skip_pending();
+                let (service, began_at) = (self.clone(), Instant::now());
+                let keys = tokio::task::spawn_blocking(move || {
+                    HolderRules::of(&service).map(|rules| rules.keys())
+                });
+                if let Ok(Some(keys)) = keys.await {
+                    self.replace_announced(keys).await;
+                }
+                // Scans take a tenth of the time at most, however many images a node holds.
+                let pause = (began_at.elapsed() * 9).clamp(DEBOUNCE, SCAN_INTERVAL);
+                let _ = tokio::join!(timeout(SCAN_INTERVAL, changes.next()), sleep(pause));
+            }
+        };
+        tokio::select! {
+            () = scans => {}
+            () = shutdown.draining() => self.replace_announced(HashSet::new()).await,
+        }
+    }
+
+    async fn replace_announced(&self, keys: HashSet<Digest>) {
+        let before = std::mem::replace(&mut *self.0.outage.0.announced.lock(), keys.clone());
+        let (new, gone) = (
+            Vec::from_iter(&keys - &before),
+            Vec::from_iter(&before - &keys),
+        );
+        let swarm = &self.0.public.parts().swarm;
+        if !new.is_empty() {
+            swarm.send_input(SessionInput::Held(new)).await;
+        }
+        if !gone.is_empty() {
+            swarm.send_input(SessionInput::Withdrawn(gone)).await;
+        }
+    }
+}
+
+impl HolderRules<'_> {
+    fn keys(&self) -> HashSet<Digest> {
+        let is_shared = |repository: &Repository| {
+            self.service.opens_in_outage(repository)
+                && self.private.sharing.is_shared(&repository.registry)
+        };
+        let (store, mut found) = (self.private.store(), HashSet::new());
+
+        let links = store.links_in(is_shared);
+        for (digest, repositories) in links.iter().chain(&self.runtime.listed_by) {
+            let linked = || links.get(digest).into_iter().flatten().map(|it| &**it);
+            let registries = repositories
+                .iter()
+                .filter(|it| is_shared(it))
+                .map(|it| &it.registry);
+            let open =
+                registries.filter(|registry| self.content(registry, digest, linked()).is_some());
+            found.extend(open.map(|registry| keys::content(registry, digest)));
+        }
+
+        let mut tags = HashMap::<(Repository, Tag), (Option<TagRecord>, bool)>::new();
+        for (repository, reference) in self.runtime.names.keys() {
+            if let Reference::Tag(tag) = reference {
+                tags.entry((repository.clone(), tag.clone())).or_default();
+            }
+        }
+        for (records, is_public) in [
+            (store.repositories(), false),
+            (self.public.repositories(), true),
+        ] {
+            for records in records.into_iter().filter(|it| is_shared(&it.repository)) {
+                for (tag, record) in records.tags {
+                    let known = tags.entry((records.repository.clone(), tag)).or_default();
+                    *known = if is_public {
+                        (known.0.take(), true)
+                    } else {
+                        (Some(record), false)
+                    };
+                }
+            }
+        }
+        for ((repository, tag), (record, has_public_record)) in
+            tags.into_iter().filter(|it| is_shared(&it.0.0))
+        {
+            match self.tag(&repository, &tag, record, has_public_record) {
+                Some(TagClaim::Confirmed { at_ms, .. }) => {
+                    found.insert(keys::confirmed(&repository, &tag));
+                    found.extend(
+                        ConfirmedPeriod::around(at_ms).map(|period| period.key(&repository, &tag)),
+                    );
+                }
+                Some(TagClaim::Named(_)) => found.extend([keys::named(&repository, &tag)]),
+                Some(TagClaim::Public) => {
+                    found.extend([keys::objection(&repository, &Reference::Tag(tag))])
+                }
+                Some(TagClaim::Withdrawn { .. }) | None => {}
+            }
+        }
+
+        for (repository, target, _) in [store.withdrawals(), self.public.withdrawals()].concat() {
+            if let Some(target @ ResolveTarget::Manifest(reference)) = &target
+                && is_shared(&repository)
+                && self.objection(&repository, target).is_some()
+            {
+                found.insert(keys::objection(&repository, reference));
+            }
+        }
+        found
+    }
+}

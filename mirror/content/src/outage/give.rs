@@ -1,0 +1,147 @@
+//! Reads what the [rules](super::holder) let this node give out. The registry must be down.
+
+use darner_mirror_resolve::names::MAX_MANIFEST;
+use darner_mirror_resolve::sample::MIN_SHARED_SIZE;
+use darner_mirror_store::StoredContent;
+use darner_mirror_upstream::declared_media_type;
+use darner_proto::name::Repository;
+use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::outage::tags::TagClaim;
+use darner_proto::peer::ResolveTarget;
+use darner_service::clock::now_ms;
+
+use super::holder::{ContentPlace, HolderRules, OpenContent, OutageHolding};
+use crate::ContentService;
+
+#[derive(Debug, Clone)]
+pub(super) enum HolderAnswer {
+    Message(OutageAnswer),
+    /// A large blob in the private store. This node's clients need no key for it.
+    Stored(StoredContent),
+}
+
+impl ContentService {
+    /// Answers another node.
+    pub async fn answer_in_outage(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<OutageAnswer> {
+        let rules = HolderRules::of(self).filter(|_| self.opens_in_outage(repository))?;
+        let (sharing, registry) = (&rules.private.sharing, &repository.registry);
+        let upstream = self.0.resolver.upstreams().get(registry)?;
+        // A name that is not held costs the registry no probe.
+        rules
+            .holding(repository, target)
+            .filter(|_| sharing.is_shared(registry))?;
+        self.0.outage.is_down(&upstream).await.then_some(())?;
+        let answer = match rules.give(repository, target).await? {
+            HolderAnswer::Message(answer) => answer,
+            HolderAnswer::Stored(blob) => OutageAnswer::Key {
+                size: blob.size(),
+                secret: sharing.give_key(registry, &blob).await?.secret(),
+            },
+        };
+        if !matches!(
+            answer,
+            OutageAnswer::Withdrawn { .. } | OutageAnswer::Public
+        ) {
+            self.0.outage.count("node");
+        }
+        Some(answer)
+    }
+}
+
+impl HolderRules<'_> {
+    pub(super) async fn give(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<HolderAnswer> {
+        let age = |at_ms| now_ms().saturating_sub(at_ms);
+        let answer = match self.holding(repository, target)? {
+            OutageHolding::Claim(TagClaim::Confirmed { digest, at_ms }) => {
+                OutageAnswer::Confirmed {
+                    digest,
+                    age_ms: age(at_ms),
+                }
+            }
+            OutageHolding::Claim(TagClaim::Named(digest)) => OutageAnswer::Named(digest),
+            OutageHolding::Claim(TagClaim::Withdrawn { at_ms }) => {
+                OutageAnswer::Withdrawn { age_ms: age(at_ms) }
+            }
+            OutageHolding::Claim(TagClaim::Public) => OutageAnswer::Public,
+            OutageHolding::Content(content) => {
+                return self.give_content(repository, target, content).await;
+            }
+        };
+        Some(HolderAnswer::Message(answer))
+    }
+
+    async fn give_content(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        content: OpenContent,
+    ) -> Option<HolderAnswer> {
+        let (stored, is_manifest) = (
+            self.stored(repository, content).await?,
+            matches!(target, ResolveTarget::Manifest(_)),
+        );
+        let size = stored.size();
+        if !is_manifest && size >= MIN_SHARED_SIZE {
+            return Some(match content.place {
+                ContentPlace::PublicStore => {
+                    HolderAnswer::Message(self.service.public_blob(&content.digest).unwrap_or(
+                        OutageAnswer::PublicBlob {
+                            size,
+                            repository: None,
+                        },
+                    ))
+                }
+                ContentPlace::PrivateStore | ContentPlace::Runtime => HolderAnswer::Stored(stored),
+            });
+        }
+        let bytes = Some(stored)
+            .filter(|_| size <= MAX_MANIFEST)?
+            .read_verified()
+            .await
+            .ok()?;
+        let media_type = if is_manifest {
+            let link = self
+                .private
+                .links()
+                .get(repository, &content.digest)
+                .filter(|it| it.manifest);
+            link.map(|it| it.media_type)
+                .or_else(|| declared_media_type(&bytes))?
+        } else {
+            String::new()
+        };
+        Some(HolderAnswer::Message(OutageAnswer::Content {
+            media_type,
+            bytes,
+            is_linked: content.is_linked,
+        }))
+    }
+
+    /// The private store takes containerd's file only now, so the setting changes nothing while the registry answers.
+    async fn stored(&self, repository: &Repository, content: OpenContent) -> Option<StoredContent> {
+        let digest = content.digest;
+        if content.place == ContentPlace::Runtime {
+            let (links, path) = (self.private.links().clone(), self.runtime.path(&digest)?);
+            let registries = vec![repository.registry.clone()];
+            let taken = tokio::task::spawn_blocking(move || {
+                links.take_from_runtime(&digest, &path, registries)
+            });
+            // A concurrent request may have taken it.
+            if let Ok(Err(error)) = taken.await {
+                tracing::warn!(%digest, %error, "cannot read a file of the container runtime");
+            }
+        }
+        match content.place {
+            ContentPlace::PublicStore => self.public.get(&digest),
+            ContentPlace::PrivateStore | ContentPlace::Runtime => self.private.store().get(&digest),
+        }
+    }
+}

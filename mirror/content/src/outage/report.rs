@@ -1,0 +1,402 @@
+//! Tells the manager what this node would give other nodes in an outage, by the rules that decide pulls. It reads only memory, and
+//! counts as no use of any record.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use darner_mirror_store::{ContentStore, RepositoryRecords, TagRecord};
+use darner_mirror_upstream::{referrers_subject, serves_models};
+use darner_proto::digest::Digest;
+use darner_proto::holdings::{HeldBlobMask, MAX_RUNTIME_IMAGES};
+use darner_proto::id::Role;
+use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::outage::report::{
+    ImageStanding, OutageReport, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
+};
+use darner_proto::peer::ResolveTarget;
+
+use super::RuntimeView;
+use super::holder::HolderRules;
+use crate::ContentService;
+use crate::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
+
+/// An index, an index in it, and an image.
+const MAX_DEPTH: usize = 3;
+
+struct ReportScan<'a> {
+    service: &'a ContentService,
+    public: &'a ContentStore,
+    rules: Option<HolderRules<'a>>,
+    runtime: Arc<RuntimeView>,
+    stored: &'a HashMap<Digest, HeldManifest>,
+    private_links: HashMap<Digest, Vec<Arc<Repository>>>,
+}
+
+/// A repository's records under one kind of rules.
+#[derive(Default)]
+struct KnownNames {
+    manifests: BTreeSet<Digest>,
+    tags: BTreeMap<Tag, TagRecord>,
+    withdrawn: Vec<(Reference, u64)>,
+    /// Its position among the most recently used repositories.
+    rank: Option<usize>,
+}
+
+type NamesByRepository = HashMap<Repository, KnownNames>;
+
+impl ContentService {
+    /// `stored` has the parsed manifests of both stores. Blocks.
+    pub fn outage_report(
+        &self,
+        stored: &HashMap<Digest, HeldManifest>,
+        imports: Vec<RepositoryRecords>,
+    ) -> OutageReport {
+        let rules = HolderRules::of(self);
+        let private = rules.as_ref().map(|rules| rules.private.store());
+        let scan = ReportScan {
+            service: self,
+            public: &self.0.public.parts().store,
+            runtime: self.0.outage.runtime(),
+            stored,
+            private_links: private.map(|it| it.links_in(|_| true)).unwrap_or_default(),
+            rules,
+        };
+        let public = names_in(scan.public);
+        let mut private = private.map(names_in).unwrap_or_default();
+        scan.add_runtime_names(&mut private, &public);
+        let kinds = [
+            (StandingKind::Imported, names_of(imports)),
+            (StandingKind::Private, private),
+            (StandingKind::Public, public),
+        ];
+        let mut standings = Vec::new();
+        for (order, (kind, repositories)) in kinds.into_iter().enumerate() {
+            let images = repositories
+                .into_iter()
+                .filter(|it| !serves_models(&it.0.registry));
+            standings.extend(images.map(|(repository, names)| {
+                ((order, names.rank), scan.standing(repository, kind, names))
+            }));
+        }
+        standings.sort_by_key(|(order, _)| *order);
+        let repositories = Vec::from_iter(standings.into_iter().map(|(_, standing)| standing));
+        let mut report = OutageReport {
+            open_in_outage: self.0.outage.0.patterns.clone(),
+            unnamed: scan.unnamed(&repositories),
+            repositories,
+            is_truncated: false,
+        };
+        report.fit();
+        report
+    }
+}
+
+fn names_of(records: Vec<RepositoryRecords>) -> NamesByRepository {
+    let mut found = NamesByRepository::new();
+    for (rank, records) in records.into_iter().enumerate() {
+        let names = found.entry(records.repository).or_default();
+        names.rank = Some(rank);
+        names.manifests.extend(records.manifests);
+        names.tags.extend(records.tags);
+    }
+    found
+}
+
+fn names_in(store: &ContentStore) -> NamesByRepository {
+    let mut found = names_of(store.repositories());
+    for (repository, target, at_ms) in store.withdrawals() {
+        match target {
+            Some(ResolveTarget::Manifest(reference)) => found
+                .entry(repository)
+                .or_default()
+                .withdrawn
+                .push((reference, at_ms)),
+            None => drop(found.entry(repository).or_default()),
+            Some(ResolveTarget::Blob(_)) => {}
+        }
+    }
+    found
+}
+
+impl ReportScan<'_> {
+    /// An image of containerd counts as private until the registry has given it to an anonymous request.
+    fn add_runtime_names(&self, private: &mut NamesByRepository, public: &NamesByRepository) {
+        for ((repository, reference), digest) in &self.runtime.names {
+            let is_public = |digest: &Digest| {
+                self.public.public_since(repository).is_some()
+                    && public
+                        .get(repository)
+                        .is_some_and(|it| it.manifests.contains(digest))
+            };
+            let Some(digest) = digest.filter(|it| !is_public(it)) else {
+                continue;
+            };
+            let names = private.entry(repository.clone()).or_default();
+            names.manifests.insert(digest);
+            if let Reference::Tag(tag) = reference
+                && names
+                    .tags
+                    .get(tag)
+                    .is_none_or(|record| record.checked_ms == 0)
+            {
+                names.tags.insert(
+                    tag.clone(),
+                    TagRecord {
+                        digest,
+                        checked_ms: 0,
+                    },
+                );
+            }
+        }
+    }
+
+    fn standing(
+        &self,
+        repository: Repository,
+        kind: StandingKind,
+        mut names: KnownNames,
+    ) -> RepositoryStanding {
+        let (service, mut standing) = (
+            &self.service.0,
+            RepositoryStanding::new(repository.clone(), kind),
+        );
+        let (resolver, swarm) = (&service.resolver, &service.public.parts().swarm);
+        // Clients ask for many signatures and lists that do not exist.
+        names.tags.retain(|tag, _| referrers_subject(tag).is_none());
+        names.withdrawn.retain(
+            |(name, _)| !matches!(name, Reference::Tag(tag) if tag.as_str().starts_with("sha256-")),
+        );
+        match kind {
+            StandingKind::Public => {
+                standing.public_ms = self.public.public_since(&repository).unwrap_or(0);
+                standing.until_ms = resolver.served_until_ms(&repository, None);
+                standing.refused_ms = resolver.withdrawn_at(&repository, None).unwrap_or(0);
+                standing.seeds_decline = swarm.seeds_decline(&repository);
+            }
+            StandingKind::Private => {
+                standing.is_kept_on_node = self
+                    .rules
+                    .as_ref()
+                    .is_none_or(|it| !it.private.sharing.is_shared(&repository.registry));
+            }
+            StandingKind::Imported => {}
+        }
+        for (tag, record) in &names.tags {
+            let until_ms = match kind {
+                // A mirror answers only with the manifest, and a seed fetches that from its holders.
+                StandingKind::Public
+                    if swarm.me().role != Role::Seed
+                        && !self.opens_manifest(&standing, &record.digest) =>
+                {
+                    0
+                }
+                StandingKind::Public => resolver.served_until_ms(&repository, Some((tag, record))),
+                StandingKind::Private
+                    if self
+                        .rules
+                        .as_ref()
+                        .is_none_or(|it| !it.serves_stale_tags(&repository)) =>
+                {
+                    0
+                }
+                StandingKind::Private | StandingKind::Imported => u64::MAX,
+            };
+            standing.tags.push(TagStanding {
+                tag: tag.clone(),
+                digest: record.digest,
+                confirmed_ms: record.checked_ms,
+                until_ms,
+                is_blocked: service.blocked.tag(&repository, tag),
+            });
+        }
+        let mut roots = self.roots(names.manifests.iter());
+        roots.extend(
+            names
+                .tags
+                .values()
+                .map(|record| record.digest)
+                .filter(|it| self.manifest(it).is_some()),
+        );
+        standing.images = roots
+            .into_iter()
+            .map(|root| self.image(&standing, root))
+            .collect();
+        names
+            .withdrawn
+            .sort_by_cached_key(|(name, _)| name.to_string());
+        standing.withdrawn = names.withdrawn;
+        standing
+    }
+
+    fn manifest(&self, digest: &Digest) -> Option<&HeldManifest> {
+        self.stored
+            .get(digest)
+            .or_else(|| self.runtime.manifests.get(digest))
+    }
+
+    /// Those of the manifests that this node has, and that none of the others lists.
+    fn roots<'d>(&self, manifests: impl Iterator<Item = &'d Digest>) -> BTreeSet<Digest> {
+        let (mut roots, mut listed) = (BTreeSet::new(), HashSet::new());
+        for digest in manifests {
+            match self.manifest(digest) {
+                Some(HeldManifest::Index(entries)) => {
+                    listed.extend(entries.iter().map(|entry| entry.0))
+                }
+                Some(HeldManifest::Image(_)) => {}
+                Some(HeldManifest::Other) | None => continue,
+            }
+            roots.insert(*digest);
+        }
+        roots.retain(|digest| !listed.contains(digest));
+        roots
+    }
+
+    /// The manifests of the runnable images below `digest` whose configs this node has. Each comes with the indexes above it.
+    fn platforms(
+        &self,
+        digest: Digest,
+        above: &[Digest],
+        found: &mut BTreeMap<Digest, Vec<Digest>>,
+    ) {
+        match self.manifest(&digest) {
+            Some(HeldManifest::Image(image)) => {
+                let is_here = |blob: &Digest| self.is_held(StandingKind::Private, blob);
+                let config = image.blobs.iter().find(|blob| blob.config);
+                if config
+                    .into_iter()
+                    .chain(image.blobs.last())
+                    .any(|blob| is_here(&blob.digest))
+                {
+                    found.insert(digest, above.to_vec());
+                }
+            }
+            Some(HeldManifest::Index(entries)) if above.len() + 1 < MAX_DEPTH => {
+                let runnable = entries.iter().filter(|(_, platform)| {
+                    platform
+                        .as_ref()
+                        .is_none_or(|it| it.to_string() != ATTESTATION_PLATFORM)
+                });
+                for child in BTreeSet::from_iter(runnable.map(|entry| entry.0)) {
+                    self.platforms(child, &[above, &[digest]].concat(), found);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn image(&self, standing: &RepositoryStanding, root: Digest) -> ImageStanding {
+        let (service, mut found, mut platforms) = (self.service, BTreeMap::new(), Vec::new());
+        self.platforms(root, &[], &mut found);
+        let mut is_blocked =
+            service.is_repository_blocked(&standing.repository) || service.is_blocked(&root);
+        for (digest, above) in found {
+            let Some(HeldManifest::Image(image)) = self.manifest(&digest) else {
+                continue;
+            };
+            let is_open =
+                above.iter().skip(1).chain([&digest]).all(|it| {
+                    self.opens_manifest(standing, it) && !self.is_withdrawn(standing, it)
+                });
+            let blobs = || image.blobs.iter().map(|blob| &blob.digest);
+            is_blocked |= blobs().chain([&digest]).any(|it| service.is_blocked(it));
+            platforms.push(PlatformStanding {
+                digest,
+                blobs: image.blobs.len(),
+                held: HeldBlobMask::of(blobs().map(|blob| self.is_held(standing.kind, blob))),
+                open: HeldBlobMask::of(
+                    blobs().map(|blob| is_open && self.opens_blob(standing, blob)),
+                ),
+            });
+        }
+        let is_in_use = if self.runtime.has_folder() {
+            self.runtime.has(&root)
+        } else {
+            service.0.public.parts().swarm.me().role != Role::Seed
+        };
+        ImageStanding {
+            digest: root,
+            is_open: self.opens_manifest(standing, &root),
+            is_linked: self.links(&root).any(|it| *it == standing.repository),
+            is_blocked,
+            is_in_use: is_in_use && !platforms.is_empty(),
+            platforms,
+        }
+    }
+
+    fn links(&self, digest: &Digest) -> impl Iterator<Item = &Repository> {
+        self.private_links
+            .get(digest)
+            .into_iter()
+            .flatten()
+            .map(|it| &**it)
+    }
+
+    fn is_held(&self, kind: StandingKind, digest: &Digest) -> bool {
+        let in_private =
+            || self.runtime.has(digest) || self.service.private_size_of(digest).is_some();
+        self.public.size_of(digest).is_some() || kind == StandingKind::Private && in_private()
+    }
+
+    fn is_withdrawn(&self, standing: &RepositoryStanding, digest: &Digest) -> bool {
+        let (repository, target) = (
+            &standing.repository,
+            ResolveTarget::Manifest(Reference::Digest(*digest)),
+        );
+        match standing.kind {
+            StandingKind::Public => self
+                .public
+                .withdrawn_at(repository, Some(&target))
+                .is_some(),
+            StandingKind::Private => self
+                .rules
+                .as_ref()
+                .is_some_and(|it| it.objection(repository, &target).is_some()),
+            StandingKind::Imported => false,
+        }
+    }
+
+    fn opens_manifest(&self, standing: &RepositoryStanding, digest: &Digest) -> bool {
+        let registry = &standing.repository.registry;
+        match standing.kind {
+            StandingKind::Private => {
+                let rules = self
+                    .rules
+                    .as_ref()
+                    .filter(|_| self.service.opens_in_outage(&standing.repository));
+                rules.is_some_and(|it| it.content(registry, digest, self.links(digest)).is_some())
+            }
+            kind => self.is_held(kind, digest) && self.opens_blob(standing, digest),
+        }
+    }
+
+    fn opens_blob(&self, standing: &RepositoryStanding, digest: &Digest) -> bool {
+        match standing.kind {
+            StandingKind::Public => self
+                .public
+                .may_be_sent_by(&standing.repository.registry, digest),
+            StandingKind::Private => {
+                self.opens_manifest(standing, digest) || self.service.public_blob(digest).is_some()
+            }
+            StandingKind::Imported => true,
+        }
+    }
+
+    /// The images that containerd has pulled past the mirror since this process started.
+    fn unnamed(&self, repositories: &[RepositoryStanding]) -> Vec<Digest> {
+        let images = repositories.iter().flat_map(|it| &it.images);
+        let known: HashSet<_> = images
+            .flat_map(|it| it.platforms.iter().map(|it| it.digest))
+            .collect();
+        let is_unnamed = |root: &Digest| {
+            let mut platforms = BTreeMap::new();
+            self.platforms(*root, &[], &mut platforms);
+            platforms.keys().any(|it| !known.contains(it))
+        };
+        let roots = self.roots(self.runtime.manifests.keys());
+        roots
+            .into_iter()
+            .filter(is_unnamed)
+            .take(MAX_RUNTIME_IMAGES)
+            .collect()
+    }
+}

@@ -1,0 +1,51 @@
+//! Asks other nodes for private content while its registry is down. The caller limits the time.
+
+use darner_proto::digest::Digest;
+use darner_proto::id::Host;
+use darner_proto::invalid::Invalid;
+use darner_proto::name::Repository;
+use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
+use darner_proto::wire;
+use http::Method;
+use prost::Message as _;
+
+use super::{PeerError, PeerRequest, Peers, read_bounded};
+
+impl Peers {
+    pub async fn ask_in_outage(
+        &self,
+        host: &Host,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Result<OutageAnswer, PeerError> {
+        let name = ResolveRequest::new(repository, target, ResolveMode::Held);
+        let request = PeerRequest {
+            body: wire::ResolveRequest::from(&name).encode_to_vec().into(),
+            ..PeerRequest::new(Method::POST, "/outage".to_owned())
+        };
+        self.outage_answer(host, request).await
+    }
+
+    /// Whether `host` holds the blob, and has the proof that it is public. The host learns no private name.
+    pub async fn ask_if_public(
+        &self,
+        host: &Host,
+        digest: &Digest,
+    ) -> Result<OutageAnswer, PeerError> {
+        let request = PeerRequest::new(Method::GET, format!("/tasks/{digest}/public"));
+        self.outage_answer(host, request).await
+    }
+
+    async fn outage_answer(
+        &self,
+        host: &Host,
+        request: PeerRequest,
+    ) -> Result<OutageAnswer, PeerError> {
+        let bytes = read_bounded(self.send(host, request).await?).await?;
+        // The parser's message is left out, since it may contain secrets.
+        let answer = wire::OutageAnswer::decode(bytes)
+            .map_err(|_| Invalid::new("answer", "cannot be parsed"))?;
+        Ok(answer.try_into()?)
+    }
+}
