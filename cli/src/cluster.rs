@@ -30,6 +30,7 @@ mod logout;
 mod mirror_client;
 pub(crate) mod name_list;
 mod nodes;
+mod outage;
 mod output;
 mod paths;
 mod pins;
@@ -150,8 +151,8 @@ impl ClusterCommand {
             Self::Rollout(it) => return it.command.run(&it.flags.session()?).await,
             Self::Import(it) => return it.command.run(&it.flags).await,
             Self::Nodes(it) => it.command.run(&it.flags.session()?).await?,
-            Self::Images(it) => it.command.run(it.flags).await?,
-            Self::Image(it) => it.command.run(it.flags).await?,
+            Self::Images(it) => return it.command.run(it.flags).await,
+            Self::Image(it) => return it.command.run(it.flags).await,
             Self::Pulls(it) => it.command.run(&it.flags).await?,
             Self::Savings(it) => it.command.run(&it.flags).await?,
             Self::Disk(it) => it.command.run(&it.flags).await?,

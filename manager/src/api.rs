@@ -106,6 +106,7 @@ fn routes() -> Vec<ApiRoute> {
         route!(delete "/nodes/{id}", members::remove_node(id: Path) => no_content),
         route!(get "/nodes/{id}/disk", pulls::disk(id: Path) => ok),
         route!(post "/nodes/{id}/revoke", join::revoke_node(id: Path) => ok),
+        route!(get "/outage", outage::show(query: Query) => ok),
         route!(get "/overview", overview::overview() => ok),
         route!(get "/overview/events", overview::events() => stream),
         route!(get "/overview/past", overview::past(query: Query) => ok),

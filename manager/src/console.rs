@@ -35,6 +35,7 @@ mod layout;
 mod menu;
 mod nodes;
 mod oidc;
+mod outage;
 mod overview;
 mod people;
 mod picture;
@@ -104,6 +105,7 @@ static ROUTES: LazyLock<Vec<ConsoleRoute>> = LazyLock::new(|| {
         page!(post "/revocations", nodes::revoke => join::revoke_node, in "/nodes"),
         page!(get "/images", images::list => images::list, in "/images"),
         page!(get "/images/{digest}", images::show => images::show, in "/images"),
+        page!(get "/outage", outage::show => outage::show, in "/images"),
         page!(get "/rollout", rollout::show => rollout::show, in "/images"),
         page!(post "/images/{digest}/remove", removals::remove => removals::remove, in "/images"),
         page!(get "/removals", removals::list => removals::list, in "/images"),

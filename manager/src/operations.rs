@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_proto::oci::ImageName;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 
@@ -42,6 +43,7 @@ pub(crate) mod live;
 pub(crate) mod log;
 pub(crate) mod members;
 pub(crate) mod named;
+pub(crate) mod outage;
 pub(crate) mod overview;
 pub(crate) mod page;
 pub(crate) mod people;
@@ -96,6 +98,8 @@ pub(crate) struct Api {
     pub(crate) join_address: JoinAddress,
     /// Whether the database ends with this pod.
     pub(crate) is_temporary: bool,
+    /// The image that new nodes need for their mirror.
+    pub(crate) mirror_image: Option<ImageName>,
     throttle: Arc<Mutex<Throttle>>,
     started_at: Instant,
     pub(crate) streams: EventStreams,
@@ -164,6 +168,7 @@ impl Api {
             oidc,
             join_address: JoinAddress::default(),
             is_temporary: false,
+            mirror_image: None,
             throttle: Arc::default(),
             started_at: Instant::now(),
             streams: EventStreams::new(shutdown.clone()),

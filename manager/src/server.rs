@@ -207,6 +207,7 @@ impl ManagerInstance {
         served.join_address = JoinAddress::new(manager, rpc.address());
         served.is_temporary =
             manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
+        served.mirror_image = settings.kubernetes.mirror_image.clone();
         let served = Arc::new(served);
         operations::health::metrics::export(&served, registry);
         let tls = tls(manager)?;

@@ -1,6 +1,7 @@
 //! `darner images`: which nodes hold which images.
 
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -20,7 +21,7 @@ use super::mirror_client::MirrorFlags;
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{ApiTable, CliTable, column};
 use super::with_json::WithJson;
-use super::{ClusterFlags, live_names, paths, terminal};
+use super::{ClusterFlags, live_names, outage, paths, terminal};
 use crate::run::say;
 
 /// Minimum number of digits of a full digest.
@@ -156,6 +157,9 @@ struct ImageListArgs {
     /// Only the images of darner import. Without a manager, only these are listed
     #[arg(long, conflicts_with_all = ["digest", "node"])]
     imported: bool,
+    /// Predict which images a new node could pull if the registries failed now. Exit status 3 unless all of them
+    #[arg(long, conflicts_with_all = ["digest", "node", "imported"])]
+    outage: bool,
 }
 
 #[derive(Debug, Args)]
@@ -197,7 +201,7 @@ enum ImagesSubcommand {
 }
 
 impl SingularImageCommand {
-    pub(super) async fn run(self, flags: ClusterFlags) -> Result<(), ClientError> {
+    pub(super) async fn run(self, flags: ClusterFlags) -> Result<ExitCode, ClientError> {
         let (command, filter) = match self.command {
             SingularImageSubcommand::List(filter) => (None, filter),
             SingularImageSubcommand::Other(command) => (Some(command), ImageListArgs::default()),
@@ -212,21 +216,26 @@ impl SingularImageCommand {
 }
 
 impl ImagesCommand {
-    pub(super) async fn run(self, flags: ClusterFlags) -> Result<(), ClientError> {
+    pub(super) async fn run(self, flags: ClusterFlags) -> Result<ExitCode, ClientError> {
         crate::grammar::note_if_filter_is_verb("images", self.filter.name.as_deref());
         let register = ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await?;
         let has_manager = matches!(register, ImportRegister::Manager(_));
         match &self.command {
+            None if self.filter.outage && !has_manager => {
+                return Err(ClientError::Failed(
+                    "the forecast needs a manager, to which the nodes report; if the cluster has one, run darner login".to_owned(),
+                ));
+            }
             None if self.filter.imported || !has_manager => {
                 let mut rows = register.list().await?;
                 rows.retain(|row| self.filter.name.iter().all(|part| row.name.contains(part)));
                 flags.output.list(&IMPORTS, rows);
-                return Ok(());
+                return Ok(ExitCode::SUCCESS);
             }
             Some(ImagesSubcommand::Rm { image, .. })
                 if register.remove(&image.digest, &flags.output).await? =>
             {
-                return Ok(());
+                return Ok(ExitCode::SUCCESS);
             }
             _ => {}
         }
@@ -236,7 +245,11 @@ impl ImagesCommand {
             ));
         };
         let output = flags.output;
-        self.run_at_manager(&ApiSession { client, output }).await
+        let api = ApiSession { client, output };
+        if self.filter.outage {
+            return outage::forecast(&api, self.filter.name).await;
+        }
+        self.run_at_manager(&api).await.map(|()| ExitCode::SUCCESS)
     }
 
     async fn run_at_manager(self, api: &ApiSession) -> Result<(), ClientError> {

@@ -25,7 +25,7 @@ use super::terminal;
 use super::with_json::WithJson;
 use crate::run::say;
 
-const UNHEALTHY: u8 = 3;
+pub(super) const UNHEALTHY: u8 = 3;
 
 #[derive(Serialize)]
 struct ClusterStatus {

@@ -13,6 +13,7 @@ use darner_proto::holdings::{
     MAX_FACTS, MAX_HELD, MAX_IMAGES, RuntimeImages,
 };
 use darner_proto::name::{Repository, Tag};
+use darner_proto::outage::report::OutageReport;
 
 use crate::membership::MemberKey;
 
@@ -51,6 +52,7 @@ pub(super) struct CatalogNode {
     pub(super) images: BTreeSet<ImageId>,
     pub(super) left_off: u32,
     runtime: RuntimeImages,
+    outage: Option<Arc<OutageReport>>,
 }
 
 #[derive(Debug)]
@@ -89,6 +91,7 @@ impl Catalog {
             node.sequence = report.sequence;
             node.is_listed |= report.held.len() < MAX_HELD;
             node.left_off = report.omitted;
+            node.outage = report.outage.or(node.outage.take());
             if let Some(runtime) = report.runtime {
                 node.runtime = runtime;
             }
@@ -126,6 +129,11 @@ impl Catalog {
     /// The images of a node's containerd, private ones included.
     pub(super) fn runtime_images(&self, key: &MemberKey) -> Option<&RuntimeImages> {
         Some(&self.nodes.get(self.node_ids.get(key)?)?.runtime)
+    }
+
+    /// `None` for a node that has not reported yet, or has version 0.4.0 or earlier.
+    pub fn outage_report(&self, key: &MemberKey) -> Option<Arc<OutageReport>> {
+        self.nodes.get(self.node_ids.get(key)?)?.outage.clone()
     }
 
     pub(super) fn has_runtime_images(&self) -> bool {
@@ -178,6 +186,7 @@ impl Catalog {
             images: BTreeSet::new(),
             left_off: 0,
             runtime: RuntimeImages::default(),
+            outage: None,
         };
         self.nodes.insert(self.last_node, node);
         self.node_ids.insert(key.clone(), self.last_node);

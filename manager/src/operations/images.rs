@@ -30,7 +30,7 @@ use crate::membership::unheard::summarise;
 use crate::users::credentials::ApiCaller;
 
 /// Maximum length of a name to filter by.
-const MAX_NAME: usize = 512;
+pub(super) const MAX_NAME: usize = 512;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A list of images.

@@ -1,0 +1,104 @@
+//! Which images would still pull in a registry outage.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use darner_api::outage::{ImageForecast, OutageForecast, OutageQuery, OutageVerdict};
+use maud::{Markup, html};
+use tokio::sync::OnceCell;
+
+use super::layout::{
+    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, banner, next_page_link,
+};
+use super::search::{Filter, ListQuery, SortKeys};
+use crate::operations::problem::Problem;
+use crate::operations::{self, Api};
+
+const FILTERS: &[Filter] = &[Filter::text("name", "Name contains", "library/debian:12")];
+
+const SORTS: SortKeys<ImageForecast> = &[
+    ("Image", |it| it.image.as_str().into()),
+    ("Would pull", |it| it.verdict.as_str().into()),
+];
+
+/// A page is updated twice a second, and a forecast visits every image on every node. So a visit computes it once.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ForecastOfVisit(Arc<OnceCell<OutageForecast>>);
+
+impl ForecastOfVisit {
+    pub(super) async fn get(
+        &self,
+        api: &Api,
+        visit: &PageVisit,
+        name: Option<String>,
+    ) -> Result<&OutageForecast, Problem> {
+        let compute = || async {
+            operations::outage::of_reported(api, visit.authorized()?, OutageQuery { name }).await
+        };
+        self.0.get_or_try_init(compute).await
+    }
+}
+
+pub(super) async fn show(
+    State(api): State<Api>,
+    visit: PageVisit,
+    listing: Result<ListQuery<OutageQuery>, Problem>,
+) -> Response {
+    let forecast = ForecastOfVisit::default();
+    let render = move |api, visit, listing| page(api, visit, listing, forecast.clone());
+    visit.search(&api, listing, render).await
+}
+
+async fn page(
+    api: Api,
+    visit: PageVisit,
+    listing: ListQuery<OutageQuery>,
+    forecast: ForecastOfVisit,
+) -> Result<ConsolePage, Problem> {
+    let forecast = forecast
+        .get(&api, &visit, listing.query.name.clone())
+        .await?;
+    let mut images = forecast.items.clone();
+    images.sort_by_key(|it| it.verdict == OutageVerdict::Yes);
+    let images = listing.page(SORTS, images)?;
+    let columns = ["Image", "Would pull", "Why not", "To do"].map(ConsoleColumn::Text);
+    Ok(ConsolePage {
+        title: "Registry outage".to_owned(),
+        filters: listing.filters(FILTERS),
+        main: html! {
+            (answer(forecast, &html! {}))
+            p { "This predicts a pull on a new node, without credentials, if the registries had failed when you loaded the page." }
+            @for warning in &forecast.warnings { p.reason { "Warning: " (warning.text) } }
+            (listing.table("Images", columns, SORTS, images.items.iter().map(row), &html! { "No image matches." }))
+            (next_page_link(&listing.path(), images.next.as_deref()))
+        },
+        ..ConsolePage::default()
+    })
+}
+
+/// The verdict in one line, followed by `link`.
+pub(super) fn answer(forecast: &OutageForecast, link: &Markup) -> Markup {
+    banner(
+        tone(forecast.verdict),
+        "In a registry outage",
+        &html! { (forecast.summary) ". " (link) },
+    )
+}
+
+fn tone(verdict: OutageVerdict) -> BadgeTone {
+    match verdict {
+        OutageVerdict::Yes => BadgeTone::Good,
+        OutageVerdict::No => BadgeTone::Warning,
+        OutageVerdict::Unknown => BadgeTone::Calm,
+    }
+}
+
+fn row(image: &ImageForecast) -> [Markup; 4] {
+    [
+        html! { (image.image) @if image.private { " (private)" } },
+        badge(tone(image.verdict), image.verdict.as_str()),
+        html! { (image.why.as_deref().unwrap_or("–")) },
+        html! { (image.remedy.as_deref().unwrap_or("–")) },
+    ]
+}

@@ -1,0 +1,191 @@
+//! Predicts which images would still pull on a new node, without credentials, if their registries responded with 503 now. Pure.
+//!
+//! Each node [reports](darner_proto::outage::report) what it would give out, by the rules that decide its pulls. [`cluster`] groups
+//! the reports, [`repository`] combines them as a new node would, and [`texts`] explains the result. Where a node that would have
+//! a say is silent, the verdict is "unknown".
+//!
+//! An image is listed if a runtime has it, or if the stores have all of it. Other remains of old images are of no interest.
+
+mod cluster;
+mod repository;
+#[cfg(test)]
+mod tests;
+mod texts;
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use darner_api::outage::{ImageForecast, OutageCause, OutageForecast, OutageVerdict};
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, Repository};
+use darner_proto::oci::ImageName;
+use darner_proto::outage::report::OutageReport;
+
+use super::Visibility;
+use crate::membership::MemberKey;
+use cluster::ClusterReports;
+
+/// A mirror or a seed that is up.
+#[derive(Debug, Clone)]
+pub(crate) struct ForecastNode {
+    pub(crate) key: MemberKey,
+    pub(crate) cluster: String,
+    pub(crate) has_scheduler: bool,
+    pub(crate) report: Option<Arc<OutageReport>>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct ForecastQuestion {
+    pub(crate) nodes: Vec<ForecastNode>,
+    pub(crate) name: Option<String>,
+    pub(crate) visibility: Visibility,
+    pub(crate) mirror_image: Option<ImageName>,
+    pub(crate) now_ms: u64,
+}
+
+/// The result for one name in one cluster.
+#[derive(Debug, Clone)]
+struct NameForecast<'a> {
+    /// `None` for an image without a known name.
+    name: Option<(&'a Repository, Reference)>,
+    digest: Digest,
+    is_private: bool,
+    is_in_use: bool,
+    /// It was public, and the registry no longer has it.
+    is_deleted: bool,
+    /// The number of nodes that would give out its scarcest layer.
+    outcome: Result<usize, OutageCause>,
+}
+
+impl NameForecast<'_> {
+    fn text(&self) -> String {
+        match &self.name {
+            Some((repository, reference)) => {
+                ImageName::new((*repository).clone(), reference.clone()).to_string()
+            }
+            None => self.digest.to_string(),
+        }
+    }
+
+    /// The lower, the worse.
+    fn rank(&self) -> (u8, usize) {
+        match self.outcome {
+            Err(cause) => (u8::from(cause.verdict() == OutageVerdict::Unknown), 0),
+            Ok(holders) => (2, holders),
+        }
+    }
+}
+
+pub(crate) fn forecast(question: &ForecastQuestion) -> OutageForecast {
+    let mut clusters = BTreeMap::<&str, Vec<_>>::new();
+    for node in &question.nodes {
+        clusters.entry(&node.cluster).or_default().push(node);
+    }
+    // Clusters share nothing, so a name gets the worst verdict among those that have it.
+    let mut names = BTreeMap::<String, NameForecast<'_>>::new();
+    for found in clusters
+        .into_values()
+        .flat_map(|nodes| ClusterReports::new(nodes).forecast(question.now_ms))
+    {
+        let known = names.entry(found.text()).or_insert_with(|| found.clone());
+        if found.rank() < known.rank() {
+            *known = found;
+        }
+    }
+    let is_hidden =
+        |found: &NameForecast<'_>| found.is_private && question.visibility == Visibility::Public;
+    names.retain(|text, found| {
+        !is_hidden(found)
+            && question
+                .name
+                .as_deref()
+                .is_none_or(|wanted| is_named(text, found, wanted))
+    });
+
+    let is_silent = |node: &&ForecastNode| node.report.as_ref().is_none_or(|it| it.is_truncated);
+    let silent = Vec::from_iter(
+        question
+            .nodes
+            .iter()
+            .filter(is_silent)
+            .map(|node| node.key.id.as_str()),
+    );
+    let registries: HashSet<_> = names
+        .values()
+        .filter_map(|it| Some(&it.name.as_ref()?.0.registry))
+        .collect();
+    let own_image = question
+        .mirror_image
+        .as_ref()
+        .filter(|it| question.name.is_none() || registries.contains(&it.repository.registry));
+    let warnings = texts::warnings(&names, &silent, own_image, question.visibility);
+
+    let items = Vec::from_iter(names.into_iter().map(|(text, found)| item(text, &found)));
+    let count = |verdict| items.iter().filter(|it| it.verdict == verdict).count();
+    let (pullable, failing) = (count(OutageVerdict::Yes), count(OutageVerdict::No));
+    // A whole name matches no further image that is hidden or not reported.
+    let is_complete = question
+        .name
+        .as_deref()
+        .is_some_and(|name| items.iter().any(|it| it.image == name))
+        || silent.is_empty() && question.visibility == Visibility::All;
+    OutageForecast {
+        verdict: match items.len() {
+            _ if failing > 0 => OutageVerdict::No,
+            0 if is_complete && question.name.is_some() => OutageVerdict::No,
+            all @ 1.. if all == pullable && is_complete => OutageVerdict::Yes,
+            _ => OutageVerdict::Unknown,
+        },
+        summary: texts::summary(items.len(), pullable, failing, question.name.is_some()),
+        images: items.len(),
+        pullable,
+        items,
+        warnings,
+    }
+}
+
+/// `app:v1` must not find `app:v10`, or a pipeline would get the verdict of another image.
+fn is_named(text: &str, found: &NameForecast<'_>, wanted: &str) -> bool {
+    let ends_in = |whole: &str, end: &str| {
+        whole
+            .strip_suffix(end)
+            .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+    };
+    if let (Some((name, digest)), Some((repository, _))) = (wanted.split_once('@'), &found.name) {
+        let name = name
+            .rsplit_once(':')
+            .filter(|it| !it.1.contains('/'))
+            .map_or(name, |it| it.0);
+        return found.digest.to_string() == digest && ends_in(&repository.to_string(), name);
+    }
+    if wanted
+        .rsplit('/')
+        .next()
+        .is_some_and(|last| last.contains(':'))
+    {
+        // It may also be a registry with its port.
+        return ends_in(text, wanted)
+            || text
+                .strip_prefix(wanted)
+                .is_some_and(|rest| rest.starts_with('/'));
+    }
+    text.contains(wanted)
+}
+
+fn item(image: String, found: &NameForecast<'_>) -> ImageForecast {
+    let cause = found.outcome.err();
+    let (why, remedy) = cause
+        .map(|cause| texts::explain(cause, &image, found))
+        .unzip();
+    ImageForecast {
+        digest: found.digest.to_string(),
+        private: found.is_private,
+        in_use: found.is_in_use,
+        verdict: cause.map_or(OutageVerdict::Yes, OutageCause::verdict),
+        cause,
+        why,
+        remedy,
+        holders: found.outcome.unwrap_or(0),
+        image,
+    }
+}

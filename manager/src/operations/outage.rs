@@ -1,0 +1,77 @@
+//! The forecast of a registry outage. For a viewer it covers only public images.
+
+use darner_api::members::NodePresence;
+use darner_api::outage::{OutageForecast, OutageQuery};
+use darner_service::clock::now_ms;
+
+use super::Api;
+use super::health::unscheduled;
+use super::images::{MAX_NAME, visibility_of, wait_for_reports};
+use super::problem::Problem;
+use super::roles::Viewer;
+use crate::images::outage::{ForecastNode, ForecastQuestion, forecast};
+use crate::membership::MemberKey;
+
+/// Which images would still pull on a new node, without credentials, if their registries responded with 503 now
+///
+/// It sends the registries no request. After a restart, it waits until the nodes have reported their images, or fails with 503.
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/outage", tag = "images", params(OutageQuery),
+    responses((status = 200, body = OutageForecast))))]
+pub(crate) async fn show(
+    api: &Api,
+    caller: Viewer,
+    query: OutageQuery,
+) -> Result<OutageForecast, Problem> {
+    wait_for_reports(api).await?;
+    of_reported(api, caller, query).await
+}
+
+/// The forecast from the reports so far.
+pub(crate) async fn of_reported(
+    api: &Api,
+    caller: Viewer,
+    query: OutageQuery,
+) -> Result<OutageForecast, Problem> {
+    let name = query
+        .name
+        .map(|name| name.trim().to_owned())
+        .filter(|name| !name.is_empty());
+    if name.as_ref().is_some_and(|name| name.len() > MAX_NAME) {
+        return Err(Problem::bad_request(format!(
+            "name: is longer than {MAX_NAME} bytes"
+        )));
+    }
+    let (mut nodes, elsewhere): (Vec<_>, _) = api.members.with_state(|membership| {
+        let (clusters, unscheduled) = (membership.clusters(), unscheduled(membership));
+        let up = membership
+            .nodes()
+            .filter(|(_, presence)| *presence == NodePresence::Up);
+        let nodes = up.map(|(record, _)| {
+            let cluster = clusters.of(&record.host).to_owned();
+            ForecastNode {
+                key: MemberKey::of(&record.host),
+                has_scheduler: !unscheduled.contains(&cluster),
+                cluster,
+                report: None,
+            }
+        });
+        (nodes.collect(), membership.nodes_elsewhere())
+    });
+    api.images.with_state(|catalog| {
+        for node in nodes
+            .iter_mut()
+            .filter(|node| !elsewhere.contains(&node.key))
+        {
+            node.report = catalog.outage_report(&node.key);
+        }
+    });
+    let question = ForecastQuestion {
+        nodes,
+        name,
+        visibility: visibility_of(&caller),
+        mirror_image: api.mirror_image.clone(),
+        now_ms: now_ms(),
+    };
+    let computed = tokio::task::spawn_blocking(move || forecast(&question)).await;
+    computed.map_err(|_| Problem::unavailable("the forecast has failed; see the manager's log"))
+}
