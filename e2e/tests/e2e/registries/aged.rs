@@ -6,6 +6,10 @@
 //! a pull or a renewal could have seen that. A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each
 //! name and holder, a seed included. The round that finds a withdrawal may cost more.
 //!
+//! Some images are private from the start. While the registry answers, no client gets them without a login. While it is down, a
+//! node that lists them in `open_in_outage` gets those that a listing node holds, and no other node does. With a manager,
+//! `darner images --outage` predicts the outage, and each of its "yes" must hold.
+//!
 //! A seed draws a [`history`] of two weeks, and the [`model`] adds what is expected. [`replay`] carries it out on real
 //! processes with a fake clock.
 //!
@@ -13,6 +17,7 @@
 //! alone.
 
 mod event;
+mod forecast;
 mod history;
 mod model;
 mod nodes;
@@ -27,7 +32,7 @@ use anyhow::{Result, ensure};
 use darner_e2e::machine;
 use darner_e2e::scene::{self, Scene};
 
-use event::Topology;
+use event::{Opening, Topology};
 use replay::HistoryReplay;
 
 /// Each seed belongs to one of these, by its remainder.
@@ -36,6 +41,8 @@ const TOPOLOGIES: [Topology; 3] = [
     Topology::WithoutSeeds,
     Topology::WithoutServers,
 ];
+/// Nine seeds in a row have each of these with each topology.
+const OPENINGS: [Opening; 3] = [Opening::Everywhere, Opening::Nowhere, Opening::OnSomeNodes];
 const RUNS_PER_HISTORY: u64 = 50;
 
 fn run_histories(topology: Topology) -> Result<()> {
@@ -55,9 +62,10 @@ fn run_histories(topology: Topology) -> Result<()> {
 }
 
 async fn run_history(scene: &Scene, seed: u64, topology: Topology) -> Result<()> {
-    let mut replay = HistoryReplay::start(scene, topology).await?;
+    let opening = OPENINGS[(seed / 3 + seed) as usize % OPENINGS.len()];
+    let mut replay = HistoryReplay::start(scene, topology, opening).await?;
     let (mut story, mut failures) = (String::new(), 0);
-    for event in history::draw(seed, topology) {
+    for event in history::draw(seed, topology, opening) {
         // The time that the nodes' logs have.
         let time = humantime::format_rfc3339_millis(SystemTime::now() + replay.clock_ahead());
         writeln!(story, "{time} {event}")?;
@@ -73,7 +81,7 @@ async fn run_history(scene: &Scene, seed: u64, topology: Topology) -> Result<()>
     }
     ensure!(
         failures == 0,
-        "{story}{failures} failures with DARNER_RANDOM_SEED={seed} ({topology:?})"
+        "{story}{failures} failures with DARNER_RANDOM_SEED={seed} ({topology:?}, {opening:?})"
     );
     Ok(())
 }

@@ -15,10 +15,29 @@ pub(super) enum Topology {
     WithoutServers,
 }
 
+/// Which nodes have `open_in_outage`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Opening {
+    Everywhere,
+    Nowhere,
+    /// Those with odd numbers.
+    OnSomeNodes,
+}
+
+impl Opening {
+    pub(super) const PATTERN: &'static str = "*/listed-*";
+
+    pub(super) fn covers(self, node: DrawnNode) -> bool {
+        self == Self::Everywhere || self == Self::OnSomeNodes && node.number % 2 == 1
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DrawnRepository {
     pub(super) registry: &'static str,
     pub(super) number: usize,
+    /// It is private from the start, and [`Opening::PATTERN`] covers it.
+    pub(super) is_listed: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,6 +101,12 @@ pub(super) enum OutageKind {
     TokenServiceHangs,
 }
 
+impl OutageKind {
+    pub(super) fn is_down(self) -> bool {
+        !matches!(self, Self::Limits | Self::RefusesEveryone)
+    }
+}
+
 /// What an anonymous client gets for a name in an outage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expectation {
@@ -99,12 +124,14 @@ pub(super) struct RenewalRound {
     pub(super) max_heads: BTreeMap<DrawnRepository, usize>,
 }
 
+pub(super) type NodeExpectations = (DrawnNode, Vec<(DrawnName, Expectation)>);
+
 #[derive(Debug, Clone)]
 pub(super) enum AgingEvent {
     Push(DrawnImage),
     Withdraw(Withdrawal),
-    /// A node joins. Its runtime may have pulled an image before the mirror was installed.
-    Join(DrawnNode, Option<DrawnImage>),
+    /// A node joins. Its runtime may have pulled images before the mirror was installed.
+    Join(DrawnNode, Vec<DrawnImage>),
     Leave(DrawnNode),
     Restart(DrawnNode),
     RestartSeed,
@@ -113,21 +140,25 @@ pub(super) enum AgingEvent {
     Pull(DrawnNode, DrawnName),
     PullWithLogin(DrawnNode, DrawnName),
     RefusedPull(DrawnNode, DrawnName),
+    RefusedPullWithLogin(DrawnNode, DrawnName),
     /// The node must have evicted content by now.
     StoreOverflows(DrawnNode),
     /// Long enough for every name to be due for renewal.
     HoursPass(u64, RenewalRound),
     /// Cached answers and tokens expire, and every node looks for due names.
     AnHourPasses,
+    /// `darner images --outage` runs, and the node then checks it while both registries respond with 503.
+    Forecast(DrawnNode, Vec<(DrawnName, Expectation)>),
     /// The failure of each of the [`REGISTRIES`], from now on.
     Outage([OutageKind; 2]),
     HoursPassInOutage(u64),
-    Check(Vec<DrawnNode>, Vec<(DrawnName, Expectation)>),
+    Check(Vec<NodeExpectations>),
 }
 
 impl DrawnRepository {
     pub(super) fn name(self) -> String {
-        format!("team-{}/app", self.number)
+        let kind = if self.is_listed { "listed" } else { "team" };
+        format!("{kind}-{}/app", self.number)
     }
 }
 
@@ -198,9 +229,11 @@ impl fmt::Display for AgingEvent {
             Self::Withdraw(Withdrawal::MakePrivate(repository)) => {
                 write!(out, "make {repository} private")
             }
-            Self::Join(node, image) => {
+            Self::Join(node, images) => {
                 write!(out, "{node} joins with {:?}", node.runtime)?;
-                image.map_or(Ok(()), |it| write!(out, ", which has {}", it.by_tag()))
+                images
+                    .iter()
+                    .try_for_each(|it| write!(out, ", {}", it.by_tag()))
             }
             Self::Leave(node) => write!(out, "{node} leaves"),
             Self::Restart(node) => write!(out, "{node} restarts"),
@@ -209,6 +242,9 @@ impl fmt::Display for AgingEvent {
             Self::Pull(node, name) => write!(out, "{node} pulls {name}"),
             Self::PullWithLogin(node, name) => write!(out, "{node} pulls {name} with a login"),
             Self::RefusedPull(node, name) => write!(out, "{node} is refused {name}"),
+            Self::RefusedPullWithLogin(node, name) => {
+                write!(out, "{node} is refused {name} with a login")
+            }
             Self::HoursPass(hours, _) | Self::HoursPassInOutage(hours) => {
                 write!(out, "{hours} hours pass")
             }
@@ -217,15 +253,19 @@ impl fmt::Display for AgingEvent {
             Self::Outage([hub, company]) => {
                 write!(out, "outage: {HUB} {hub:?}, {COMPANY} {company:?}")
             }
-            Self::Check(nodes, names) => {
-                let nodes: Vec<_> = nodes.iter().map(DrawnNode::to_string).collect();
-                let is_withheld = |(_, it): &&(_, Expectation)| *it == Expectation::Withheld;
-                let withheld = names.iter().filter(is_withheld).count();
-                let (nodes, served) = (nodes.join(", "), names.len() - withheld);
-                write!(
-                    out,
-                    "check {nodes}: {served} held names, {withheld} withheld"
-                )
+            Self::Forecast(node, _) => write!(out, "{node} checks the forecast"),
+            Self::Check(nodes) => {
+                let nodes = nodes.iter().map(|(node, names)| {
+                    let withheld = names
+                        .iter()
+                        .filter(|it| it.1 == Expectation::Withheld)
+                        .count();
+                    format!(
+                        "{node} ({} held names, {withheld} withheld)",
+                        names.len() - withheld
+                    )
+                });
+                write!(out, "check {}", Vec::from_iter(nodes).join(", "))
             }
         }
     }

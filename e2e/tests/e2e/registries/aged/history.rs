@@ -6,7 +6,7 @@
 use darner_e2e::data::random::SeededRandom;
 
 use super::event::{
-    AgingEvent, COMPANY, DrawnImage, DrawnName, DrawnNode, DrawnRepository, DrawnTag, HUB,
+    AgingEvent, COMPANY, DrawnImage, DrawnName, DrawnNode, DrawnRepository, DrawnTag, HUB, Opening,
     OutageKind, REGISTRIES, RuntimeKind, Topology, Withdrawal,
 };
 use super::model::ClusterModel;
@@ -42,7 +42,10 @@ const OUTAGES: [OutageKind; 8] = [
 
 type Episode = fn(&mut AgingDrawing);
 
-const EPISODES: [Episode; 14] = [
+const EPISODES: [Episode; 17] = [
+    AgingDrawing::deploy_private,
+    AgingDrawing::roll_out_private,
+    AgingDrawing::delete_private_tag,
     AgingDrawing::deploy,
     AgingDrawing::deploy_by_digest,
     AgingDrawing::move_tag,
@@ -59,11 +62,11 @@ const EPISODES: [Episode; 14] = [
     AgingDrawing::disturb_seed,
 ];
 
-pub(super) fn draw(seed: u64, topology: Topology) -> Vec<AgingEvent> {
+pub(super) fn draw(seed: u64, topology: Topology, opening: Opening) -> Vec<AgingEvent> {
     let mut drawing = AgingDrawing {
         random: SeededRandom::new("aged", seed),
         topology,
-        model: ClusterModel::new(topology),
+        model: ClusterModel::new(topology, opening),
         events: Vec::new(),
         changing: Vec::new(),
         steps_left: 0,
@@ -93,9 +96,17 @@ impl AgingDrawing {
     fn install(&mut self) {
         let earlier = self.push_to_new_repository(None, None);
         self.changing.push(earlier.tag);
+        let private = self.push_private();
         for runtime in RUNTIMES {
-            let has_image = runtime == RuntimeKind::Containerd;
-            self.join(runtime, has_image.then_some(earlier));
+            let has_images = runtime == RuntimeKind::Containerd;
+            self.join(
+                runtime,
+                if has_images {
+                    vec![earlier, private]
+                } else {
+                    Vec::new()
+                },
+            );
         }
         // Only a second public repository shows whether a registry refuses everyone.
         for _ in 0..2 {
@@ -121,6 +132,11 @@ impl AgingDrawing {
     /// The outage changes its kind once, and a new node joins in each part. Seeds in a row go through all kinds.
     fn fail(&mut self, seed: usize) {
         let (restarts_in, lasts_in) = (self.random.below(2), self.random.below(2));
+        if self.topology != Topology::WithoutServers {
+            let new = self.join(RuntimeKind::Docker, Vec::new());
+            self.add(AgingEvent::Forecast(new, self.model.expectations(new).1));
+            self.add(AgingEvent::Leave(new));
+        }
         for part in 0..2 {
             let kind = |offset, may_refuse_everyone: bool| match OUTAGES
                 [(2 * seed + part + offset) % OUTAGES.len()]
@@ -137,13 +153,54 @@ impl AgingDrawing {
             if part == restarts_in {
                 self.restart_all();
             }
-            let new = self.join(RuntimeKind::Docker, None);
-            self.add(AgingEvent::Check(vec![new], self.model.expectations()));
+            let new = self.join(RuntimeKind::Docker, Vec::new());
+            self.add(AgingEvent::Check(vec![self.model.expectations(new)]));
             self.add(AgingEvent::Leave(new));
         }
         // Last, since these pulls copy the images to every node.
-        let nodes = self.model.nodes.clone();
-        self.add(AgingEvent::Check(nodes, self.model.expectations()));
+        let nodes = self
+            .model
+            .nodes
+            .iter()
+            .map(|node| self.model.expectations(*node));
+        self.add(AgingEvent::Check(nodes.collect()));
+    }
+
+    /// A node without a login is refused, although others hold the image.
+    fn deploy_private(&mut self) {
+        let (image, holder, other) = (self.push_private(), self.any_node(), self.any_node());
+        self.add(AgingEvent::PullWithLogin(holder, image.by_tag()));
+        self.add(AgingEvent::RefusedPull(other, image.by_tag()));
+    }
+
+    fn roll_out_private(&mut self) {
+        let (old, holder, next) = (self.push_private(), self.any_node(), self.any_node());
+        self.add(AgingEvent::PullWithLogin(holder, old.by_tag()));
+        let new = self.push(old.tag, Some(old.base));
+        self.add(AgingEvent::PullWithLogin(next, new.by_tag()));
+    }
+
+    /// The node that meets the deletion may never have had the image.
+    fn delete_private_tag(&mut self) {
+        let (image, holder, witness) = (self.push_private(), self.any_node(), self.any_node());
+        self.add(AgingEvent::PullWithLogin(holder, image.by_tag()));
+        self.add(AgingEvent::Withdraw(Withdrawal::DeleteTag(image.tag)));
+        self.add(AgingEvent::RefusedPullWithLogin(witness, image.by_tag()));
+    }
+
+    /// Its base is one of its own, or that of public images. Before the install, a node proves only those of its own images.
+    fn push_private(&mut self) -> DrawnImage {
+        let repository = DrawnRepository {
+            is_listed: true,
+            ..self.new_repository(None)
+        };
+        let has_own_base = self.model.nodes.is_empty() || self.random.percent(50);
+        let (tag, base) = (
+            self.new_tag(repository),
+            has_own_base.then(|| self.number()),
+        );
+        self.add(AgingEvent::Withdraw(Withdrawal::MakePrivate(repository)));
+        self.push(tag, base)
     }
 
     fn deploy(&mut self) {
@@ -183,7 +240,7 @@ impl AgingDrawing {
         self.random.shuffle(&mut registries);
         let images = registries.map(|it| self.push_to_new_repository(Some(it), Some(base)));
         let runtime = self.random.pick(&RUNTIMES);
-        let passing = self.join(runtime, None);
+        let passing = self.join(runtime, Vec::new());
         let has_other_holder = self.topology != Topology::WithSeed || self.random.percent(50);
         let staying = self.model.nodes[self.random.below(RUNTIMES.len())];
         for node in [passing]
@@ -271,12 +328,17 @@ impl AgingDrawing {
     /// Some of the old node's workloads move to the new one.
     fn replace_node(&mut self) {
         let old = self.any_node();
-        let new = self.join(old.runtime, None);
+        let new = self.join(old.runtime, Vec::new());
         for image in Vec::from_iter(self.model.pushed.values().copied()) {
             let name = image.by_tag();
             let was_running = self.model.holders(name).contains(&old) && !image.is_filler;
             if was_running && !self.model.is_withdrawn(name) && self.random.percent(60) {
-                self.add(AgingEvent::Pull(new, name));
+                let pull = if image.repository().is_listed {
+                    AgingEvent::PullWithLogin
+                } else {
+                    AgingEvent::Pull
+                };
+                self.add(pull(new, name));
             }
         }
         self.add(AgingEvent::Leave(old));
@@ -329,11 +391,11 @@ impl AgingDrawing {
         }
     }
 
-    fn join(&mut self, runtime: RuntimeKind, image: Option<DrawnImage>) -> DrawnNode {
+    fn join(&mut self, runtime: RuntimeKind, images: Vec<DrawnImage>) -> DrawnNode {
         self.last_node += 1;
         let number = self.last_node;
         let node = DrawnNode { number, runtime };
-        self.add(AgingEvent::Join(node, image));
+        self.add(AgingEvent::Join(node, images));
         node
     }
 
@@ -363,6 +425,7 @@ impl AgingDrawing {
         DrawnRepository {
             registry: registry.unwrap_or_else(|| self.random.pick(&REGISTRIES)),
             number: self.number(),
+            is_listed: false,
         }
     }
 

@@ -1,13 +1,14 @@
 //! Follows a history, and says what the cluster owes its clients in an outage.
 //!
 //! A node holds every image that its runtime has pulled, except fillers. A name has no expectation if the promise allows
-//! both outcomes: no holder of the image is left, or no node that is left could have seen the withdrawal.
+//! both outcomes: no holder of the image is left, or no node that is left could have seen the withdrawal. No node renews a listed
+//! private name, so only a client's pull sees that it has moved or is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::event::{
-    AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnTag, Expectation, RenewalRound, Topology,
-    Withdrawal,
+    AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnTag, Expectation, NodeExpectations, Opening,
+    OutageKind, REGISTRIES, RenewalRound, RuntimeKind, Topology, Withdrawal,
 };
 
 /// The default of `tag_stale`.
@@ -17,6 +18,9 @@ const HEADS_PER_NAME: usize = 2;
 #[derive(Debug)]
 pub(super) struct ClusterModel {
     has_seed: bool,
+    opening: Opening,
+    /// The present failure of each registry.
+    outage: Option<[OutageKind; 2]>,
     hours: u64,
     pub(super) nodes: Vec<DrawnNode>,
     /// The last push to each tag.
@@ -30,6 +34,8 @@ pub(super) struct ClusterModel {
     /// The pulls since the present seed has joined.
     through_seed: BTreeSet<DrawnName>,
     withdrawals: Vec<KnownWithdrawal>,
+    /// The images that a node with `open_in_outage` has pulled.
+    ever_listed: BTreeSet<DrawnImage>,
 }
 
 #[derive(Debug)]
@@ -53,8 +59,10 @@ impl KnownWithdrawal {
 }
 
 impl ClusterModel {
-    pub(super) fn new(topology: Topology) -> Self {
+    pub(super) fn new(topology: Topology, opening: Opening) -> Self {
         Self {
+            opening,
+            outage: None,
             has_seed: topology == Topology::WithSeed,
             hours: 0,
             nodes: Vec::new(),
@@ -64,6 +72,7 @@ impl ClusterModel {
             held: BTreeSet::new(),
             through_seed: BTreeSet::new(),
             withdrawals: Vec::new(),
+            ever_listed: BTreeSet::new(),
         }
     }
 
@@ -71,9 +80,9 @@ impl ClusterModel {
         match *event {
             AgingEvent::Push(image) => drop(self.pushed.insert(image.tag, image)),
             AgingEvent::Withdraw(withdrawal) => self.withdraw(withdrawal),
-            AgingEvent::Join(node, image) => {
+            AgingEvent::Join(node, ref images) => {
                 self.nodes.push(node);
-                if let Some(image) = image {
+                for image in images {
                     self.pull(node, image.by_tag());
                 }
             }
@@ -84,16 +93,21 @@ impl ClusterModel {
             AgingEvent::ReplaceSeed => {
                 self.through_seed.clear();
                 // Only mirrors know what a moved tag resolved to, and a seed does not trust them with tags.
-                self.named.retain(|tag, image| self.pushed[tag] == *image);
+                self.named
+                    .retain(|tag, image| tag.repository.is_listed || self.pushed[tag] == *image);
             }
             AgingEvent::Pull(node, name) | AgingEvent::PullWithLogin(node, name) => {
                 self.pull(node, name);
             }
-            AgingEvent::RefusedPull(node, name) => self.witness(node, name),
+            AgingEvent::RefusedPull(_, name) if name.image.repository().is_listed => {}
+            AgingEvent::RefusedPull(node, name) | AgingEvent::RefusedPullWithLogin(node, name) => {
+                self.witness(node, name)
+            }
+            AgingEvent::Outage(kinds) => self.outage = Some(kinds),
             AgingEvent::HoursPass(hours, _) => {
                 self.hours += hours;
                 for (node, name) in self.held.clone() {
-                    if self.is_current(name) {
+                    if self.is_current(name) && !name.image.repository().is_listed {
                         self.witness(node, name);
                     }
                 }
@@ -103,7 +117,7 @@ impl ClusterModel {
             | AgingEvent::RestartSeed
             | AgingEvent::StoreOverflows(_)
             | AgingEvent::AnHourPasses
-            | AgingEvent::Outage(_)
+            | AgingEvent::Forecast(..)
             | AgingEvent::Check(..) => {}
         }
     }
@@ -113,11 +127,16 @@ impl ClusterModel {
             self.named.insert(name.image.tag, name.image);
         }
         self.pulled.insert(name);
+        self.ever_listed
+            .extend(self.opening.covers(node).then_some(name.image));
         self.held.insert((node, name));
         self.through_seed.extend(self.has_seed.then_some(name));
     }
 
     fn withdraw(&mut self, withdrawal: Withdrawal) {
+        if matches!(withdrawal, Withdrawal::MakePrivate(repository) if repository.is_listed) {
+            return;
+        }
         let mut known = KnownWithdrawal {
             withdrawal,
             at_hour: self.hours,
@@ -154,14 +173,57 @@ impl ClusterModel {
         held.map(|(node, _)| *node).collect()
     }
 
-    pub(super) fn expectations(&self) -> Vec<(DrawnName, Expectation)> {
+    /// Before an outage, they are those for a 503.
+    pub(super) fn expectations(&self, node: DrawnNode) -> NodeExpectations {
         let pulled = self.pulled.iter();
         let names: BTreeSet<_> = pulled.flat_map(|it| [*it, it.image.by_digest()]).collect();
-        let with_expectation = |name| Some((name, self.expectation(name)?));
-        names.into_iter().filter_map(with_expectation).collect()
+        let expectation = |name: DrawnName| match name.image.repository() {
+            repository if repository.is_listed => self.of_listed(node, name),
+            _ => self.of_public(name),
+        };
+        (
+            node,
+            names
+                .into_iter()
+                .filter_map(|name| Some((name, expectation(name)?)))
+                .collect(),
+        )
     }
 
-    fn expectation(&self, name: DrawnName) -> Option<Expectation> {
+    fn of_listed(&self, node: DrawnNode, name: DrawnName) -> Option<Expectation> {
+        let mut failures = REGISTRIES
+            .into_iter()
+            .zip(self.outage.into_iter().flatten());
+        let is_up = failures.any(|(registry, kind)| {
+            registry == name.image.repository().registry && !kind.is_down()
+        });
+        let lists = |node: &DrawnNode| self.opening.covers(*node);
+        if is_up || !lists(&node) {
+            return Some(Expectation::Withheld);
+        }
+        if self.is_withdrawn(name) {
+            let mut covering = self.withdrawals.iter().filter(|it| it.covers(name));
+            let is_known = covering.any(|known| {
+                self.nodes
+                    .iter()
+                    .any(|it| lists(it) && known.witnesses.contains(it))
+            });
+            return is_known.then_some(Expectation::Withheld);
+        }
+        let holders = Vec::from_iter(self.holders(name).into_iter().filter(lists));
+        // A small store evicts the layers that its runtime has discarded.
+        let is_kept = holders
+            .iter()
+            .any(|it| it.runtime != RuntimeKind::DiscardingContainerd);
+        let was_ever_listed = self.ever_listed.contains(&name.image);
+        match (is_kept && self.is_current(name), was_ever_listed) {
+            (true, _) => Some(Expectation::Served),
+            (false, true) => None,
+            (false, false) => Some(Expectation::Withheld),
+        }
+    }
+
+    fn of_public(&self, name: DrawnName) -> Option<Expectation> {
         if self.is_withdrawn(name) {
             let is_in_force = |known: &KnownWithdrawal| {
                 known.expired_at.is_some_and(|hours| hours <= self.hours)
@@ -199,10 +261,20 @@ impl ClusterModel {
                 max_heads.remove(&name.image.repository());
             }
         }
-        let mut due = self.expectations();
-        due.retain(|(name, expected)| !name.is_digest && *expected == Expectation::Served);
+        // A mirror asks whether containerd's private images have turned public.
+        max_heads.retain(|repository, _| !repository.is_listed);
+        let is_due = |name: &&DrawnName| {
+            !name.is_digest
+                && !name.image.repository().is_listed
+                && self.of_public(**name) == Some(Expectation::Served)
+        };
         RenewalRound {
-            due: due.iter().map(|(name, _)| name.image.tag).collect(),
+            due: self
+                .pulled
+                .iter()
+                .filter(is_due)
+                .map(|name| name.image.tag)
+                .collect(),
             max_heads,
         }
     }

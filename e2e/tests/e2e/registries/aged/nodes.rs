@@ -7,23 +7,25 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use darner_e2e::cluster::clock::Clock;
 use darner_e2e::cluster::{self, members};
+use darner_e2e::commands::operator;
 use darner_e2e::darner::{self, Darner, TestSettings};
 use darner_e2e::data::image::TestImage;
 use darner_e2e::machine;
 use darner_e2e::scene::Scene;
 
-use super::event::{DrawnNode, HUB, RuntimeKind, Topology};
+use super::event::{DrawnNode, HUB, Opening, RuntimeKind, Topology};
 use super::runtime::AgingRuntime;
 
 /// Has room for all images of a history, except the fillers.
 pub(super) const SMALL_STORE: usize = 4 << 20;
 /// Shows each renewal, also one that a seed answers from its records.
-const LOG_FILTER: &str = "info,darner_mirror_content::renewals=debug,darner_mirror_resolve=debug";
+const LOG_FILTER: &str = "info,darner_mirror_content::renewals=debug,darner_mirror_content::outage=debug,darner_mirror_resolve=debug";
 
 pub(super) struct AgingNodes<'a> {
     scene: &'a Scene,
     /// The name and URL of each registry.
     upstreams: Vec<(&'static str, String)>,
+    opening: Opening,
     clock: Clock,
     /// How far the clock is ahead of the real time.
     pub(super) ahead: Duration,
@@ -39,11 +41,13 @@ impl<'a> AgingNodes<'a> {
     pub(super) async fn start(
         scene: &'a Scene,
         topology: Topology,
+        opening: Opening,
         upstreams: Vec<(&'static str, String)>,
     ) -> Result<Self> {
         let mut nodes = Self {
             scene,
             upstreams,
+            opening,
             clock: Clock::new(scene, "cluster")?,
             ahead: Duration::ZERO,
             servers: None,
@@ -64,6 +68,7 @@ impl<'a> AgingNodes<'a> {
         let scene = self.scene;
         let settings = cluster::manager_settings(scene)?;
         let manager = self.start_process("manager", "manager", &settings).await?;
+        operator::set_up(scene, &manager)?;
         // The usual tokens would expire before the last node joins.
         for role in ["seed", "mirror"] {
             let role_flag = format!("--role={role}");
@@ -81,6 +86,9 @@ impl<'a> AgingNodes<'a> {
     pub(super) async fn join(&mut self, node: DrawnNode, runtime: AgingRuntime) -> Result<()> {
         let name = node.to_string();
         let mut settings = self.settings(&name, "mirror")?;
+        if self.opening.covers(node) {
+            settings = settings.set("registry.open_in_outage", vec![Opening::PATTERN]);
+        }
         if let Some(folder) = runtime.folder() {
             settings = settings.set("store.runtime_content", folder.display().to_string());
         }

@@ -14,9 +14,10 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::{sleep, timeout};
 
 use super::event::{
-    AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnRepository, DrawnTag, Expectation,
-    REGISTRIES, RenewalRound, Topology, Withdrawal,
+    AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnRepository, DrawnTag, Expectation, Opening,
+    OutageKind, REGISTRIES, RenewalRound, Topology, Withdrawal,
 };
+use super::forecast;
 use super::nodes::{AgingNodes, SMALL_STORE};
 use super::registry::{FailingRegistry, MEMBER_TOKEN, repository_of};
 use super::runtime::{AgingRuntime, reference};
@@ -43,7 +44,11 @@ pub(super) struct HistoryReplay<'a> {
 }
 
 impl<'a> HistoryReplay<'a> {
-    pub(super) async fn start(scene: &'a Scene, topology: Topology) -> Result<Self> {
+    pub(super) async fn start(
+        scene: &'a Scene,
+        topology: Topology,
+        opening: Opening,
+    ) -> Result<Self> {
         let mut registries = BTreeMap::new();
         for name in REGISTRIES {
             registries.insert(name, FailingRegistry::start().await?);
@@ -51,7 +56,7 @@ impl<'a> HistoryReplay<'a> {
         let urls = registries.iter().map(|(name, it)| (*name, it.url()));
         Ok(Self {
             scene,
-            nodes: AgingNodes::start(scene, topology, urls.collect()).await?,
+            nodes: AgingNodes::start(scene, topology, opening, urls.collect()).await?,
             registries,
             images: BTreeMap::new(),
             is_quiet: false,
@@ -68,7 +73,7 @@ impl<'a> HistoryReplay<'a> {
         match *event {
             AgingEvent::Push(image) => self.push(image),
             AgingEvent::Withdraw(withdrawal) => self.withdraw(withdrawal),
-            AgingEvent::Join(node, image) => self.join(node, image).await?,
+            AgingEvent::Join(node, ref images) => self.join(node, images).await?,
             AgingEvent::Leave(node) => self.nodes.leave(node).await?,
             AgingEvent::Restart(node) => self.nodes.restart(node).await?,
             AgingEvent::RestartSeed => self.nodes.restart_seed().await?,
@@ -81,6 +86,13 @@ impl<'a> HistoryReplay<'a> {
                 self.pull(node, name, Some(MEMBER_TOKEN)).await?;
             }
             AgingEvent::RefusedPull(node, name) => self.check_withheld(node, name, false).await?,
+            AgingEvent::RefusedPullWithLogin(node, name) => {
+                let pulled = self.pull(node, name, Some(MEMBER_TOKEN)).await;
+                ensure!(pulled.is_err(), "{node} serves the deleted {name}");
+            }
+            AgingEvent::Forecast(node, ref expected) => {
+                return self.check_forecast(node, expected).await;
+            }
             AgingEvent::StoreOverflows(node) => self.until_evicted(node).await?,
             AgingEvent::HoursPass(hours, ref round) => {
                 let hours = HOUR * u32::try_from(hours)?;
@@ -91,18 +103,46 @@ impl<'a> HistoryReplay<'a> {
             AgingEvent::HoursPassInOutage(hours) => {
                 self.pass(HOUR * u32::try_from(hours)?, true, &[]).await?;
             }
-            AgingEvent::Outage(kinds) => {
-                for (name, kind) in REGISTRIES.into_iter().zip(kinds) {
-                    let registry = self.registries.get_mut(name).context("no registry")?;
-                    registry.fail(kind).await?;
-                }
-            }
-            AgingEvent::Check(ref nodes, ref names) => {
-                let checks = nodes.iter().map(|node| self.check(*node, names));
+            AgingEvent::Outage(kinds) => self.fail(kinds).await?,
+            AgingEvent::Check(ref nodes) => {
+                let checks = nodes.iter().map(|(node, names)| self.check(*node, names));
                 return Ok(join_all(checks).await.concat());
             }
         }
         Ok(Vec::new())
+    }
+
+    async fn fail(&mut self, kinds: [OutageKind; 2]) -> Result<()> {
+        for (name, kind) in REGISTRIES.into_iter().zip(kinds) {
+            let registry = self.registries.get_mut(name).context("no registry")?;
+            registry.fail(kind).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_forecast(
+        &mut self,
+        node: DrawnNode,
+        expected: &[(DrawnName, Expectation)],
+    ) -> Result<Vec<String>> {
+        self.until_quiet(&[]).await?;
+        self.registries
+            .values()
+            .for_each(FailingRegistry::forget_requests);
+        let (promised, mut violations) =
+            forecast::promised(self.scene, &self.images, expected).await?;
+        if self.registries.values().any(|it| !it.requests().is_empty()) {
+            violations.push("the forecast has caused requests at a registry".to_owned());
+        }
+        self.fail([OutageKind::Unavailable; 2]).await?;
+        let promised = Vec::from_iter(promised.into_iter().map(|name| (name, Expectation::Served)));
+        violations.extend(
+            self.check(node, &promised)
+                .await
+                .iter()
+                .map(|it| format!("a wrong yes: {it}")),
+        );
+        Ok(violations)
     }
 
     fn push(&mut self, image: DrawnImage) {
@@ -135,18 +175,21 @@ impl<'a> HistoryReplay<'a> {
         }
     }
 
-    async fn join(&mut self, node: DrawnNode, earlier: Option<DrawnImage>) -> Result<()> {
+    async fn join(&mut self, node: DrawnNode, earlier: &[DrawnImage]) -> Result<()> {
         let folder = self.scene.path(format!("content-{node}"));
         let mut runtime = AgingRuntime::new(node.runtime, folder)?;
-        let Some(image) = earlier else {
-            return self.nodes.join(node, runtime).await;
-        };
-        let content = &self.registry(image.repository()).content;
-        runtime.pull_directly(content, image.by_tag(), &self.images[&image])?;
+        for image in earlier {
+            let content = &self.registry(image.repository()).content;
+            runtime.pull_directly(content, image.by_tag(), &self.images[image])?;
+        }
         self.nodes.join(node, runtime).await?;
         // The first confirmation may cost a `GET`, so it must not fall into a round of renewals.
-        let what = "the mirror to ask about the runtime's image";
-        wait::until_true(what, || self.was_asked(image.tag)).await
+        let is_done =
+            |image: &DrawnImage| image.repository().is_listed || self.was_asked(image.tag);
+        wait::until_true("the mirror to ask about the runtime's images", || {
+            earlier.iter().all(is_done)
+        })
+        .await
     }
 
     async fn pull(&mut self, node: DrawnNode, name: DrawnName, token: Option<&str>) -> Result<()> {
