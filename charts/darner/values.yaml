@@ -47,6 +47,11 @@ upstreams: []
 unnamedRegistries: true
 # The registry for requests that do not name one, such as those of dockerd.
 defaultUpstream: docker.io
+# Private repositories that every node may pull from the cluster, without credentials, while their registry is down:
+# ["harbor.example/team/*"], or ["*"]. Read docs/how-to/outages.md first.
+openInOutage: []
+# Registries that count as down for openInOutage although they respond, as when a cloud issues no tokens. Remove them after the outage.
+assumeDown: []
 
 # The proxy through which mirrors and seeds reach registries. Give them the one that containerd has:
 #   https: http://proxy.example:3128     # with a password: { secret: company-proxy, key: url }

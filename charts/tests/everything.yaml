@@ -5,6 +5,8 @@ image:
   pullPolicy: Always
 imagePullSecrets:
   - name: registry-login
+openInOutage: ["registry.example.com:5000/team/*", "*.dkr.ecr.us-east-1.amazonaws.com/*"]
+assumeDown: ["registry.example.com:5000"]
 upstreams:
   - name: registry.example.com:5000
     url: https://registry.example.com:5000

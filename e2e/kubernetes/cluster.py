@@ -454,7 +454,7 @@ class Cluster:
         start_network()
         write_settings(token)
         self.start_registry()
-        self.private = start("private", "docker-registry", "serve", PLACE / "settings/private.yaml")
+        self.start_private_registry()
         start_control_plane(self.api)
         self.dns = Dns(self.api)
         self.pause = push_pause()
@@ -486,6 +486,9 @@ class Cluster:
 
     def start_registry(self):
         self.registry = start("registry", "docker-registry", "serve", PLACE / "settings/registry.yaml")
+
+    def start_private_registry(self) -> None:
+        self.private = start("private", "docker-registry", "serve", PLACE / "settings/private.yaml")
 
     def push(self, name, megabytes=1):
         """Pushes a new idle image with an extra layer of `megabytes` of random data. Returns that layer's digest."""

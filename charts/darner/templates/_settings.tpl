@@ -86,6 +86,9 @@ pod_{{ $key }} = {{ quote $value }}
 node_labels = {{ ($root.Values.nodeLabels).enabled | default false }}
 mirror_daemon_set = "{{ $name }}-mirror"
 seed_stateful_set = "{{ $name }}-seed"
+{{- if ne $root.Values.image.pullPolicy "Never" }}
+mirror_image = {{ include "darner.image" $root | quote }}
+{{- end }}
 unpack_namespaces = {{ include "darner.unpackNamespaces" $root }}
 {{- if ($root.Values.unpack).enabled }}
 unpack_role = "{{ include "darner.globalName" (list $root "unpack") }}"
@@ -206,6 +209,12 @@ capacity = {{ include "darner.capacity" . | quote }}
 default_upstream = {{ .Values.defaultUpstream | quote }}
 {{- if eq (toString .Values.unnamedRegistries) "false" }}
 unnamed_registries = false
+{{- end }}
+{{- with .Values.openInOutage }}
+open_in_outage = {{ toJson . }}
+{{- end }}
+{{- with .Values.assumeDown }}
+assume_down = {{ toJson . }}
 {{- end }}
 {{- range $index, $upstream := .Values.upstreams }}
 
