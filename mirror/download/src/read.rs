@@ -40,7 +40,7 @@ use crate::waits::Bottleneck;
 use crate::write_queue::{PieceWriteError, PieceWriteQueue};
 pub(crate) use open::later_requests;
 pub use open::open_blob;
-use open::open_origin;
+use open::{RequestRole, open_origin};
 use piece::ArrivingPiece;
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
@@ -169,7 +169,8 @@ async fn sends_first_byte(
     origin: &ContentOrigin,
     (digest, size): (&Digest, u64),
 ) -> bool {
-    match open_origin(upstreams, credentials, origin, digest, (0..1, size), false).await {
+    let role = RequestRole::NeededRange;
+    match open_origin(upstreams, credentials, origin, digest, (0..1, size), role).await {
         Ok(mut body) => matches!(body.stream.next().await, Some(Ok(_))),
         Err(_) => false,
     }
@@ -239,7 +240,7 @@ impl Default for ReadOutage {
 struct UpstreamRangeReader {
     context: Arc<DownloadContext>,
     read: u64,
-    is_plain: bool,
+    role: RequestRole,
     orders: watch::Receiver<Option<PlainReadOrders>>,
     /// The next byte needed.
     offset: u64,
@@ -266,9 +267,16 @@ impl UpstreamRangeReader {
             .bytes_of_run(pieces.start, pieces.end - pieces.start);
         let bytes = context.place.wanted_of(bytes);
         let write_queue = PieceWriteQueue::begin(&context, ByteSource::Registry, sign(&context));
+        let role = if request.is_additional {
+            RequestRole::FurtherRange
+        } else if request.is_plain && !context.place.needs_ranges() {
+            RequestRole::Plain
+        } else {
+            RequestRole::NeededRange
+        };
         Self {
             write_queue,
-            is_plain: request.is_plain && !context.place.needs_ranges(),
+            role,
             context,
             read: request.read,
             orders: request.orders,
@@ -584,13 +592,17 @@ impl UpstreamRangeReader {
             ..
         } = &*self.context;
         let part = (self.offset..self.end, shared.geometry.size());
+        let role = match self.role {
+            RequestRole::Plain if self.offset > 0 => RequestRole::NeededRange,
+            role => role,
+        };
         open_origin(
             upstreams,
             credentials.as_ref(),
             origin,
             &shared.digest,
             part,
-            self.is_plain && self.offset == 0,
+            role,
         )
         .await
     }

@@ -293,6 +293,14 @@ impl RegistryRequest {
             ..self
         }
     }
+
+    /// Marks a range that the download can do without. It is not repeated at a gateway that is full.
+    pub fn further_range(self) -> Self {
+        Self {
+            is_further_range: true,
+            ..self
+        }
+    }
 }
 
 /// Caches name a miss in `Cache-Status` (RFC 9211), in `X-Cache` and its many variants, or by an `Age` of zero.

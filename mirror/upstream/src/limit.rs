@@ -136,6 +136,11 @@ impl UpstreamSlots {
         self.bulk.overloaded();
     }
 
+    /// Whether a gateway has refused a download, and the running ones use the half of its connections that is left to ranges.
+    pub(super) fn is_gateway_share_used(&self) -> bool {
+        self.bulk.is_gateway_share_used()
+    }
+
     /// Records a 429 for a download. Returns whether fewer slots are the remedy, and not a backoff.
     pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
         self.bulk.refused(account, wait)

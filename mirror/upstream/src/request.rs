@@ -56,6 +56,8 @@ pub struct RegistryRequest {
     pub(crate) budget: Option<RequestBudget>,
     /// Whether `Range` is sent only after a redirect to another host.
     pub(crate) is_range_for_storage: bool,
+    /// Whether the download has other reads, and so can do without this one.
+    pub(crate) is_further_range: bool,
     /// Set by the layer for authentication.
     pub(crate) authorization: HostAuthHeaders,
 }
@@ -153,6 +155,7 @@ impl RegistryRequest {
             has_substitute: false,
             budget: None,
             is_range_for_storage: false,
+            is_further_range: false,
             authorization: HostAuthHeaders::default(),
         }
     }

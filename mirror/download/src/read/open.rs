@@ -53,23 +53,40 @@ pub(crate) async fn later_requests(
     }
 }
 
-/// Like [`open_blob`], for a blob or a file. With `is_plain`, a registry that sends the blob itself is asked for all of it.
+/// What a request is to its download.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestRole {
+    /// A registry that sends the blob itself is asked for all of it.
+    Plain,
+    NeededRange,
+    /// Other reads of the download are open.
+    FurtherRange,
+}
+
+impl RequestRole {
+    fn mark(self, request: RegistryRequest) -> RegistryRequest {
+        match self {
+            Self::Plain => request.plain(true),
+            Self::NeededRange => request,
+            Self::FurtherRange => request.further_range(),
+        }
+    }
+}
+
+/// Like [`open_blob`], for a blob or a file.
 pub(super) async fn open_origin(
     upstreams: &Upstreams,
     credentials: Option<&CredentialCache>,
     origin: &ContentOrigin,
     digest: &Digest,
     (range, size): (Range<u64>, u64),
-    is_plain: bool,
+    role: RequestRole,
 ) -> Result<BlobBody, ReadError> {
     let located = match origin {
         ContentOrigin::File(located) => located.clone(),
         ContentOrigin::Repository(repository) => {
             let request = BlobRangeRequest::new(upstreams, repository, digest, (range, size))?;
-            let request = BlobRangeRequest {
-                is_plain,
-                ..request
-            };
+            let request = BlobRangeRequest { role, ..request };
             return request.open(upstreams, credentials).await;
         }
     };
@@ -108,7 +125,7 @@ struct BlobRangeRequest {
     digest: Digest,
     range: Range<u64>,
     size: u64,
-    is_plain: bool,
+    role: RequestRole,
 }
 
 impl BlobRangeRequest {
@@ -127,7 +144,7 @@ impl BlobRangeRequest {
             digest: *digest,
             range,
             size,
-            is_plain: false,
+            role: RequestRole::NeededRange,
         })
     }
 
@@ -160,7 +177,7 @@ impl BlobRangeRequest {
             async move {
                 let blob = RegistryRequest::public_blob(&it.repository.name, &it.digest);
                 it.upstream
-                    .download(blob.plain(it.is_plain), part, it.size)
+                    .download(it.role.mark(blob), part, it.size)
                     .await
             }
             .boxed()
@@ -175,10 +192,14 @@ impl BlobRangeRequest {
                 &request.repository.name,
                 RequestedObject::Blob(request.digest),
             )
-            .authorized(credential.clone(), None)
-            .plain(request.is_plain);
+            .authorized(credential.clone(), None);
             let it = request.clone();
-            async move { it.upstream.download(blob, part, it.size).await }.boxed()
+            async move {
+                it.upstream
+                    .download(it.role.mark(blob), part, it.size)
+                    .await
+            }
+            .boxed()
         })
         .await
     }

@@ -281,6 +281,14 @@ impl DownloadSlots {
         self.0.0.lock().halve_ranges(Instant::now());
     }
 
+    pub(super) fn is_gateway_share_used(&self) -> bool {
+        let state = self.0.0.lock();
+        let is_used = |limit: ShownLimit| {
+            Instant::now() < limit.until && state.running.len() >= limit.downloads
+        };
+        state.is_direct && state.for_ranges.is_some_and(is_used)
+    }
+
     pub(super) fn are_lowered(&self) -> bool {
         self.0
             .0

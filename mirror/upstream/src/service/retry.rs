@@ -145,6 +145,10 @@ async fn with_retries(
         if pauses.retries > 0 && fault.is_unreachable() {
             failures.record_silence(&repository);
         }
+        // The download's other ranges fill the gateway until it learns of the refusal.
+        if request.is_further_range && endpoint.transport.slots.is_gateway_share_used() {
+            return Err(fault);
+        }
         let pause = pauses.of_request(request, &fault, is_requeued);
         let Some(pause) = pause.filter(|_| request.admit(endpoint).is_ok()) else {
             return Err(fault);

@@ -154,6 +154,43 @@ async fn a_cache_miss_is_recognised_by_its_headers() {
 }
 
 #[tokio::test]
+async fn a_further_range_is_repeated_only_within_half_of_a_gateways_connections() {
+    for (status, still_open, is_further, is_repeated) in [
+        (503, 4, true, false),
+        (429, 4, true, false),
+        (503, 1, true, true),
+        (503, 4, false, true),
+    ] {
+        let gateway = MockServer::start(move |request| match request.before {
+            4 => MockResponse::refusal(status),
+            _ => MockResponse::new(200, "0123456789"),
+        });
+        let upstream = client(settings::UpstreamSettings {
+            max_connections: 16,
+            ..settings(gateway.url())
+        })
+        .upstream;
+        let blob = || blob_of_client(Digest::sha256(b""));
+        let mut accepted = Vec::new();
+        for _ in 0..4 {
+            accepted.push(upstream.download(blob(), 0..10, 10).await.unwrap());
+        }
+        accepted.truncate(still_open);
+        let request = if is_further {
+            blob().further_range()
+        } else {
+            blob()
+        };
+        let result = upstream.download(request, 0..10, 10).await;
+        assert_eq!(
+            (result.is_ok(), gateway.seen().len()),
+            (is_repeated, 5 + usize::from(is_repeated)),
+            "{status} beside {still_open}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_gateways_503_leaves_no_room_for_further_ranges() {
     let gateway = MockServer::start(|request| match request.before {
         0..4 => MockResponse::new(200, "0123456789"),
