@@ -564,10 +564,11 @@ impl UpstreamReader {
     pub(super) fn no_slot(&mut self, core: &mut DownloadCore, read: u64) {
         self.forget_plain_read(|number, _| number == read);
         let was_running = self.reads.remove(&read).is_some();
-        self.ceiling.found_no_slot(core.now, self.reads.len());
+        self.ceiling.found_no_slot(core.now, self.connections());
         if was_running && self.reads.is_empty() {
             self.read_on_alone(core);
         }
+        self.split_between_two_connections(core);
     }
 
     /// Returns whether these bytes have finished a trial.

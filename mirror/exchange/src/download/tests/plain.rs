@@ -14,6 +14,14 @@ fn served_by(server: ModelServer) -> ModelStorage {
     ModelStorage { server, ..LIMITED }
 }
 
+fn gateway(max_open: usize) -> ModelStorage {
+    ModelStorage {
+        connection: 2 * MB,
+        max_open,
+        ..served_by(ModelServer::Gateway)
+    }
+}
+
 #[test]
 fn a_registry_that_limits_each_connection_is_almost_as_fast_as_storage() {
     for sizes in [&[200 * MB][..], &[100 * MB, 60 * MB, 38 * MB, MB, MB]] {
@@ -23,6 +31,16 @@ fn a_registry_that_limits_each_connection_is_almost_as_fast_as_storage() {
             "{direct:?} {storage:?}"
         );
     }
+}
+
+#[test]
+fn a_later_layer_gets_its_ranges_sooner_from_a_registry_that_limits_each_connection() {
+    let mut node = ModelNode::new(ModelStorage {
+        connection: 2 * MB,
+        ..REGISTRY
+    });
+    let (first, later) = (node.read(&[40 * MB]), node.read(&[40 * MB]));
+    assert!(first.ms < 3000 && later.ms < 1700, "{first:?} {later:?}");
 }
 
 #[test]
@@ -130,6 +148,51 @@ fn a_gateway_that_limits_connections_is_hardly_ever_full() {
         let read = read(registry, &[150 * MB]);
         assert!(read.ms_full < read.ms / 20, "{max_open}: {read:?}");
     }
+}
+
+#[test]
+fn two_connections_behind_a_gateway_are_twice_as_fast_as_one() {
+    for max_open in [4, 5] {
+        let mut node = ModelNode::new(gateway(max_open));
+        // The second layer finds no connection slot, and is never refused.
+        for refused in [1, 0] {
+            let read = node.read(&[40 * MB]);
+            assert!(read.ms < 11_000 && read.bytes < 41 * MB, "{read:?}");
+            assert_eq!((read.refused, read.most_open_when_halved), (refused, 2));
+        }
+    }
+}
+
+#[test]
+fn a_long_layer_is_split_again_after_each_refusal() {
+    for max_open in [4, 5] {
+        let read = read(gateway(max_open), &[600 * MB]);
+        assert!(read.refused > 1, "{read:?}");
+        assert!(read.ms < 158_000 && read.bytes < 606 * MB, "{read:?}");
+    }
+}
+
+#[test]
+fn a_split_ends_when_the_gateway_accepts_more() {
+    let mut node = ModelNode::new(gateway(4));
+    node.read(&[40 * MB]);
+    node.storage.max_open = usize::MAX;
+    let read = node.read(&[800 * MB]);
+    assert!(read.ms < 100_000, "200000 ms on two connections: {read:?}");
+    assert!(read.bytes < 802 * MB, "{read:?}");
+}
+
+#[test]
+fn a_gateway_that_drains_during_a_split_finishes_the_plain_read() {
+    let drains_ms = (5000, u64::MAX);
+    let read = read(
+        ModelStorage {
+            drains_ms,
+            ..gateway(4)
+        },
+        &[40 * MB],
+    );
+    assert!(read.whole_responses == 1 && read.ms < 20_100, "{read:?}");
 }
 
 #[test]
@@ -277,5 +340,26 @@ proptest! {
         let read = read(registry, &vec![size; blobs]);
         let direct_ms = 30_000 * (blobs as u64).div_ceil(connections);
         prop_assert!(read.ms < direct_ms + from + 6000, "{direct_ms} ms directly: {read:?}");
+    }
+
+    #[test]
+    fn half_of_a_gateways_connections_read_about_one_copy_at_their_speed(
+        max_open in prop_oneof![2usize..8, 8usize..30],
+        connection in MB..20 * MB,
+        latency_ms in 0u64..60,
+        seconds in 18u64..50,
+        has_clients: bool,
+    ) {
+        let mut node = ModelNode::new(ModelStorage { connection, latency_ms, ..gateway(max_open) });
+        node.has_clients = has_clients;
+        let size = seconds * connection;
+        let read = node.read(&[size]);
+        // The node sees at least two thirds of the limit accepted. Beside two ranges or more, the plain read is paused.
+        let sending = if max_open < 4 { 1 } else { (max_open as u64 / 3 - 1).max(2) };
+        let best_ms = seconds * 1000 / sending;
+        prop_assert!(read.ms < (best_ms * 11 / 10 + 2500).min(seconds * 1000 + 200), "{best_ms} ms at best: {read:?}");
+        prop_assert!(read.bytes < size + 2 * connection, "{read:?}");
+        prop_assert!(read.most_open_when_halved <= max_open / 2, "{read:?}");
+        prop_assert!(read.most_open <= max_open * 3 / 2 && read.ms_full < 1000, "{read:?}");
     }
 }

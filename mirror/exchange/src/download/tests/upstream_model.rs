@@ -5,12 +5,16 @@ use crate::parallelism::ReadParallelism;
 
 pub(super) const MB: u64 = 1_000_000;
 const STEP_MS: u64 = 5;
+/// How long the node's connection slots keep further ranges to half of a gateway's connections.
+const HALVED_MS: u64 = 60_000;
 
 /// What answers the requests.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum ModelServer {
     Storage,
     Registry,
+    /// Counts a request from its arrival, and refuses one too many before the registry has answered the others.
+    Gateway,
     /// Passes ranges on, and says that it lacks the blob.
     Squid,
     /// Holds ranges back until the blob's first request is five seconds old. It then fetches the whole blob for each.
@@ -64,6 +68,8 @@ pub(super) struct ReadOutcome {
     /// Responses that had a whole blob, and were read to their end.
     pub(super) whole_responses: usize,
     pub(super) most_open: usize,
+    /// The same while a gateway's refusal limits further ranges.
+    pub(super) most_open_when_halved: usize,
     /// The time in which the server accepted no further request.
     pub(super) ms_full: u64,
     pub(super) ms_with_several: u64,
@@ -75,6 +81,7 @@ struct ModelRequest {
     pieces: Range<u32>,
     parallel: Option<TaskId>,
     answer_at: Option<u64>,
+    is_one_too_many: bool,
     slowdown: u64,
     received: u64,
     is_plain: bool,
@@ -89,9 +96,14 @@ type RequestKey = (usize, u64);
 
 pub(super) struct ModelNode {
     pub(super) storage: ModelStorage,
+    /// Whether a client waits for each blob.
+    pub(super) has_clients: bool,
     parallelism: ReadParallelism,
     downloads: Vec<DownloadState>,
     open: BTreeMap<RequestKey, ModelRequest>,
+    most_accepted: usize,
+    /// The connection slots' limit for further ranges, and the time at which it ends.
+    halved: (usize, u64),
     ms: u64,
     outcome: ReadOutcome,
 }
@@ -100,9 +112,12 @@ impl ModelNode {
     pub(super) fn new(storage: ModelStorage) -> Self {
         Self {
             storage,
+            has_clients: false,
             parallelism: ReadParallelism::default(),
             downloads: Vec::new(),
             open: BTreeMap::new(),
+            most_accepted: 0,
+            halved: (0, 0),
             ms: 0,
             outcome: ReadOutcome::default(),
         }
@@ -111,6 +126,7 @@ impl ModelNode {
     /// Reads blobs of these sizes at once.
     pub(super) fn read(&mut self, sizes: &[u64]) -> ReadOutcome {
         self.downloads.clear();
+        self.most_accepted = 0;
         for (blob, size) in sizes.iter().enumerate() {
             let geometry = Geometry::of(*size);
             let id = Digest::sha256(&blob.to_le_bytes());
@@ -125,6 +141,10 @@ impl ModelNode {
             );
             download.set_later_requests(self.storage.later_requests);
             self.downloads.push(download);
+            if self.has_clients {
+                let (reader, piece) = (1, Some(0));
+                self.apply(blob, DownloadEvent::Cursor { reader, piece });
+            }
             self.apply(blob, lease(1, vec![0..geometry.pieces()]));
         }
         while !self.downloads.iter().all(|it| it.held().is_full()) {
@@ -142,6 +162,10 @@ impl ModelNode {
         self.ms += STEP_MS;
         self.outcome.ms += STEP_MS;
         self.outcome.most_open = self.outcome.most_open.max(self.open.len());
+        if self.ms < self.halved.1 {
+            let most = &mut self.outcome.most_open_when_halved;
+            *most = self.open.len().max(*most);
+        }
         let is_full = self.accepted().count() >= self.storage.max_open;
         self.outcome.ms_full += STEP_MS * u64::from(is_full);
         let sending = self.accepted().filter(|it| !it.is_paused).count();
@@ -168,7 +192,14 @@ impl ModelNode {
 
     fn answer(&mut self, key @ (blob, read): RequestKey) {
         let (from, until) = self.storage.drains_ms;
-        if self.accepted().count() >= self.storage.max_open || (from..until).contains(&self.ms) {
+        let is_one_too_many = self.open[&key].is_one_too_many;
+        if is_one_too_many {
+            self.halved = (self.most_accepted / 2, self.ms + HALVED_MS);
+        }
+        if is_one_too_many
+            || self.accepted().count() >= self.storage.max_open
+            || (from..until).contains(&self.ms)
+        {
             self.outcome.refused += 1;
             self.close(key);
             let result = Err(ReturnReason::Unavailable);
@@ -185,10 +216,11 @@ impl ModelNode {
             ModelServer::Skipping(_) => {
                 request.to_skip = geometry.bytes_of(request.pieces.start).start
             }
-            ModelServer::Registry | ModelServer::Squid => {}
+            ModelServer::Registry | ModelServer::Gateway | ModelServer::Squid => {}
         }
         request.answer_at = None;
         let ranged = request.pieces != all;
+        self.most_accepted = self.most_accepted.max(self.accepted().count());
         let server = match self.storage.server {
             ModelServer::Storage => BlobServer::Storage,
             ModelServer::Squid => BlobServer::FillingCache,
@@ -279,8 +311,16 @@ impl ModelNode {
     }
 
     fn apply(&mut self, blob: usize, event: DownloadEvent) {
+        let mut without_slot = Vec::new();
         for action in self.downloads[blob].apply(at(self.ms), event) {
             match action {
+                DownloadAction::Read {
+                    read,
+                    is_additional: true,
+                    ..
+                } if self.ms < self.halved.1 && self.open.len() >= self.halved.0 => {
+                    without_slot.push(read);
+                }
                 DownloadAction::Read {
                     read,
                     pieces,
@@ -290,12 +330,14 @@ impl ModelNode {
                 } => {
                     self.outcome.requests += 1;
                     let is_slow = self.outcome.requests == self.storage.slow_request;
+                    let is_one_too_many = self.storage.server == ModelServer::Gateway
+                        && self.open.len() >= self.storage.max_open;
+                    let latency = self.storage.latency_ms * (5 + read * 7 % 11) / 10;
                     let request = ModelRequest {
                         pieces,
                         parallel: is_parallel.then_some(self.downloads[blob].core.id),
-                        answer_at: Some(
-                            self.ms + self.storage.latency_ms * (5 + read * 7 % 11) / 10,
-                        ),
+                        answer_at: Some(self.ms + if is_one_too_many { 0 } else { latency }),
+                        is_one_too_many,
                         slowdown: if is_slow { 20 } else { 1 },
                         received: 0,
                         is_plain,
@@ -310,6 +352,9 @@ impl ModelNode {
                 DownloadAction::CancelRead(read) => self.close((blob, read)),
                 _ => {}
             }
+        }
+        for read in without_slot {
+            self.apply(blob, DownloadEvent::NoRoom { read });
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The reads that a download keeps to for a while, after one more has got no connection slot or was refused.
+//! The connections that a download keeps to for a while, after one more has got no connection slot or was refused.
+//! A paused read counts, since its connection stays open.
 
 use std::time::Duration;
 

@@ -31,7 +31,7 @@ impl UpstreamReader {
         open.subtract(&urgent);
         let most = match self.ranged {
             Some(true) => {
-                (self.parallel_reads(core) + EXTRA_URGENT_READS).min(self.ceiling.at(core.now))
+                (self.parallel_reads(core) + EXTRA_URGENT_READS).min(self.most_reads(core))
             }
             _ => 1,
         };

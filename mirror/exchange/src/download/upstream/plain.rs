@@ -8,10 +8,13 @@
 //! gain speed. The plain read pauses where they begin, and stays open. If they fail, it reads on through the pieces that they
 //! have delivered.
 //!
+//! A gateway may leave the download only two connections. One range beside a paused read would gain nothing, so the rest of the
+//! blob is *split*: the plain read takes the first half, and the ranges take the second.
+//!
 //! ```text
-//! alone --(it would take long)--> probing --(a prompt byte)--> with ranges
-//!   ^-------(late or refused)--------'                            |
-//!   '-------(no gain; or late or refused, and few are left)-------'
+//! alone --(it would take long)--> probing --(a prompt byte)--> with ranges --(two connections are left)--> split
+//!   ^-------(late or refused)--------'                            |    ^-------(three ranges have bytes)-----|
+//!   '-------(no gain; or late or refused, and few are left)-------'------------------------------------------'
 //! ```
 
 use std::ops::Range;
@@ -49,6 +52,8 @@ const RATE_SAMPLE: Duration = Duration::from_millis(150);
 /// measured: until the product of both times has this many square seconds, or for [`LONG_RATE_SAMPLE`].
 const SAMPLE_TIMES_REST: f64 = 20.0;
 const LONG_RATE_SAMPLE: Duration = Duration::from_secs(2);
+/// A plain read cannot skip the pieces that ranges have delivered. For a split it reads one again for this many missing ones, at most.
+const MISSING_PER_REPEATED: u32 = 8;
 
 /// What a download knows about a registry that sends the blob itself.
 #[derive(Debug)]
@@ -85,6 +90,8 @@ struct PlainRead {
     answered_at: Duration,
     latency: Duration,
     phase: PlainPhase,
+    /// The most connections that have had bytes at once since the last refusal, with this one.
+    most_accepted: usize,
     /// A paused read is kept here, and not among the running ones.
     paused: Option<RunningRangeRead>,
     sent_orders: Option<PlainReadOrders>,
@@ -97,6 +104,8 @@ enum PlainPhase {
     /// With the number of the probe that has no byte yet. There is one at a time.
     Probing(Option<u64>),
     WithRanges,
+    /// It is responsible for up to half of the missing pieces, and ranges read those that follow.
+    Split,
 }
 
 // Questions.
@@ -129,6 +138,31 @@ impl UpstreamReader {
             .is_some_and(|plain| matches!(plain.phase, PlainPhase::Probing(Some(_))))
     }
 
+    /// Whether the ranges are meant to be far ahead of the plain read.
+    pub(super) fn is_split(&self) -> bool {
+        self.plain().is_some_and(|it| it.phase == PlainPhase::Split)
+    }
+
+    /// The running reads, and a paused one.
+    pub(super) fn connections(&self) -> usize {
+        self.reads.len() + usize::from(self.plain().is_some_and(|it| it.paused.is_some()))
+    }
+
+    /// The ranges beside the plain read that have got bytes, oldest first.
+    fn accepted_ranges(&self) -> impl Iterator<Item = u64> {
+        let reads = self.reads.iter();
+        let accepted = reads.filter(|(number, read)| read.received > 0 && !self.is_plain(**number));
+        accepted.map(|(number, _)| *number)
+    }
+
+    /// A gateway refuses a burst of requests before the registry has answered the first of them, and so hides how many it accepts.
+    /// The connections therefore exceed the accepted ones by half at most.
+    pub(super) fn awaits_responses(&self) -> bool {
+        let most = |plain: &PlainRead| (plain.most_accepted * 3 / 2).max(2);
+        self.plain()
+            .is_some_and(|plain| self.connections() >= most(plain))
+    }
+
     /// The plain read, if it runs alone, and its bytes per second once they are measured.
     fn lone_read(&self, now: Duration) -> Option<(&RunningRangeRead, Option<f64>)> {
         let plain = self.plain()?;
@@ -154,7 +188,8 @@ impl UpstreamReader {
             && rate.is_none_or(|rate| left as f64 >= rate * direct.worth_a_probe.as_secs_f64())
     }
 
-    /// Whether the plain read's rate is known, but from too short a measurement.
+    /// Whether the plain read's rate is known, but from too short a measurement. A host that is known to limit each connection
+    /// needs no long one: a probe there gains speed at any rate.
     fn is_rate_doubtful(&self, core: &DownloadCore) -> bool {
         let phase = self.plain().map(|it| it.phase);
         let (Some(PlainPhase::Alone(since, _)), Some((read, Some(rate)))) =
@@ -164,7 +199,9 @@ impl UpstreamReader {
         };
         let sample = core.now.saturating_sub(since);
         let rest = bytes_in(core, &read.pieces).saturating_sub(read.received) as f64 / rate;
-        sample < LONG_RATE_SAMPLE && sample.as_secs_f64() * rest < SAMPLE_TIMES_REST
+        self.width.limit != SpeedLimit::Connection
+            && sample < LONG_RATE_SAMPLE
+            && sample.as_secs_f64() * rest < SAMPLE_TIMES_REST
     }
 
     /// Whether no probe has been answered, and a cache would still hold one back.
@@ -194,9 +231,7 @@ impl UpstreamReader {
         let (read, rate) = self.lone_read(core.now)?;
         let pieces_in =
             |time: Duration| Some(core.geometry.pieces_in((rate? * time.as_secs_f64()) as u64));
-        // A read does not report the pieces that the node holds already.
-        let by_bytes = read.pieces.start + (read.received / core.geometry.piece_length()) as u32;
-        let position = read.position.max(by_bytes).min(read.pieces.end - 1);
+        let position = arriving_piece(core, read).min(read.pieces.end - 1);
         let is_far_behind = core.held.end_of_run(position) - position > pieces_in(WORTH_A_PROBE)?;
         let room = core.window.as_ref().map_or(u32::MAX, |it| it.ahead() / 2);
         let lead = pieces_in(PROBE_LEAD + self.plain()?.latency)?.min(room);
@@ -209,6 +244,26 @@ impl UpstreamReader {
         let is_due = has_reason && self.ceiling.at(core.now) > 1 && self.reads.len() == 1;
         is_due.then(|| position.saturating_add(lead).saturating_add(1))
     }
+}
+
+/// A read does not report the pieces that the node holds already, so its bytes count too.
+fn arriving_piece(core: &DownloadCore, read: &RunningRangeRead) -> u32 {
+    let by_bytes = read.pieces.start + (read.received / core.geometry.piece_length()) as u32;
+    read.position.max(by_bytes)
+}
+
+/// Where a plain read of the pieces in `rest` must stop, so that it takes as long as one connection for the `missing` ones behind it.
+fn end_of_first_half(missing: &PieceSet, rest: Range<u32>) -> u32 {
+    let count = missing.range(rest.clone()).count() as u32;
+    let mut end = rest.start;
+    for (index, taken) in missing.range(rest.clone()).zip(0..) {
+        let passed = index - rest.start;
+        if passed >= count - taken || passed - taken > count / MISSING_PER_REPEATED {
+            break;
+        }
+        end = index + 1;
+    }
+    end
 }
 
 fn bytes_in(core: &DownloadCore, pieces: &Range<u32>) -> u64 {
@@ -248,6 +303,7 @@ impl UpstreamReader {
             answered_at: core.now,
             latency: core.now.saturating_sub(read.stage.requested_at()),
             phase: PlainPhase::Alone(core.now, read.received),
+            most_accepted: 1,
             paused: None,
             sent_orders: None,
         });
@@ -291,10 +347,30 @@ impl UpstreamReader {
         let Some(read) = paused.or(self.reads.get_mut(&number)) else {
             return;
         };
+        let is_first = read.received == 0;
         read.received += bytes;
         let delay = core.now.saturating_sub(read.stage.requested_at());
         if is_probe {
             self.judge_probe(core, delay);
+        }
+        if is_first {
+            self.count_accepted(core);
+        }
+    }
+
+    /// Two ranges are only as fast as a split, and leave the plain read too far behind for another. So it takes three to end one.
+    /// The plain read then pauses soon, and the ranges go on in order.
+    fn count_accepted(&mut self, core: &DownloadCore) {
+        let (accepted, lead) = (1 + self.accepted_ranges().count(), self.short_read(core));
+        let Some(plain) = self.direct.as_mut().and_then(|it| it.plain.as_mut()) else {
+            return;
+        };
+        plain.most_accepted = plain.most_accepted.max(accepted);
+        if plain.phase == PlainPhase::Split && accepted > 3 {
+            plain.phase = PlainPhase::WithRanges;
+            if let Some(read) = self.reads.get_mut(&plain.number) {
+                read.pieces.end = read.pieces.end.min(arriving_piece(core, read) + lead);
+            }
         }
     }
 
@@ -361,22 +437,60 @@ impl UpstreamReader {
 
     /// A range is late or has failed. A gateway may be full, so half of the accepted connections are closed at once.
     pub(super) fn halve_connections(&mut self, core: &mut DownloadCore) {
-        let Some(plain) = self.plain().map(|plain| plain.number) else {
+        let mut kept: Vec<_> = self.accepted_ranges().collect();
+        let Some(plain) = self.plain_mut() else {
             return;
         };
-        let accepted = self
-            .reads
-            .iter()
-            .filter(|(number, read)| **number != plain && read.received > 0);
-        let mut kept: Vec<_> = accepted.map(|(number, _)| *number).collect();
-        let connections = 1 + kept.len();
-        kept.truncate((connections / 2).saturating_sub(1));
-        self.ceiling.failed(core.now, kept.len());
+        let accepted = 1 + kept.len();
+        let (plain_number, half) = (plain.number, (accepted / 2).max(1));
+        plain.most_accepted = half;
+        kept.truncate(half - 1);
+        self.ceiling.failed(core.now, half);
         if kept.is_empty() {
-            self.read_on_alone(core);
-        } else {
-            self.cancel_reads(core, |number, _| number != plain && !kept.contains(&number));
+            return self.read_on_alone(core);
         }
+        self.cancel_reads(core, |number, _| {
+            number != plain_number && !kept.contains(&number)
+        });
+        self.split_between_two_connections(core);
+    }
+
+    /// Gives the plain read its half if the ceiling allows two connections. A window has no room for the second half.
+    pub(super) fn split_between_two_connections(&mut self, core: &mut DownloadCore) {
+        let is_possible = self.ceiling.at(core.now) == 2
+            && core.window.is_none()
+            && core.demand.urgent().is_empty()
+            && !core.demand.is_low_priority(core.now)
+            && self.plain().map(|it| it.phase) == Some(PlainPhase::WithRanges);
+        if !is_possible {
+            return;
+        }
+        let mut missing = PieceSet::empty(core.geometry.pieces());
+        for range in self.assigned(core) {
+            missing.insert_beyond(range, &core.held);
+        }
+        if let Some(allowed) = core.demand.allowed() {
+            missing.intersect(allowed);
+        }
+        let Some(plain) = self.direct.as_mut().and_then(|it| it.plain.as_mut()) else {
+            return;
+        };
+        let number = plain.number;
+        let Some(read) = plain.paused.as_mut().or(self.reads.get_mut(&number)) else {
+            return;
+        };
+        let start = arriving_piece(core, read).min(plain.response.end);
+        let end = end_of_first_half(&missing, start..plain.response.end);
+        if end <= read.pieces.end.max(start) {
+            return;
+        }
+        (read.pieces.end, read.in_the_way_since) = (end, None);
+        plain.phase = PlainPhase::Split;
+        self.reads
+            .extend(plain.paused.take().map(|read| (number, read)));
+        self.cancel_reads(core, |other, pieces| {
+            other != number && pieces.start < end && pieces.end > start
+        });
     }
 
     /// Makes the plain read responsible for its whole response again.

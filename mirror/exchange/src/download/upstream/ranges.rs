@@ -103,9 +103,15 @@ impl UpstreamReader {
         is_fair && is_divisible(core) && !core.demand.is_low_priority(core.now)
     }
 
+    /// The running reads that the ceiling allows.
+    pub(super) fn most_reads(&self, core: &DownloadCore) -> usize {
+        let paused = self.connections() - self.reads.len();
+        (self.ceiling.at(core.now) - paused).max(1)
+    }
+
     pub(super) fn parallel_reads(&self, core: &DownloadCore) -> usize {
         if self.is_parallel(core) {
-            self.width.reads.min(self.ceiling.at(core.now))
+            self.width.reads.min(self.most_reads(core))
         } else {
             1
         }
@@ -129,7 +135,8 @@ impl UpstreamReader {
             || self.awaits_probe()
             || core.is_guest()
             || core.demand.is_low_priority(core.now)
-            || self.reads.len() >= most.min(self.ceiling.at(core.now))
+            || self.reads.len() >= most.min(self.most_reads(core))
+            || self.awaits_responses()
         {
             return false;
         }
@@ -145,7 +152,7 @@ impl UpstreamReader {
         } else {
             oldest.position
         };
-        let is_close = start.saturating_sub(front) / 2 <= span;
+        let is_close = self.is_split() || start.saturating_sub(front) / 2 <= span;
         (is_awaited || is_close) && self.full_reads(core) < parallel + usize::from(is_awaited)
     }
 
