@@ -150,6 +150,15 @@ impl ContentService {
             && !self.is_repository_blocked(repository)
     }
 
+    /// A look-up for another node has failed. In an outage, each layer of a listed repository brings another one, which is not worth retries.
+    pub fn probe_after_failure(&self, repository: &Repository) {
+        if self.opens_in_outage(repository)
+            && let Some(upstream) = self.0.resolver.upstreams().get(&repository.registry)
+        {
+            upstream.start_probe();
+        }
+    }
+
     /// Resolves a request for a listed repository.
     pub(crate) async fn resolve_or_open(
         &self,
@@ -161,6 +170,7 @@ impl ContentService {
         let mut client = OutageClient {
             is_assumed_down: self.0.outage.is_assumed_down(upstream),
             has_followed_challenge,
+            has_no_route: false,
             returns_with_token: call.caller.issues_tokens,
             may_be_shown_other_image: matches!(target, ResolveTarget::Manifest(Reference::Tag(_)))
                 && call.may_have_account()
@@ -195,6 +205,9 @@ impl ContentService {
             Ok(own) => {
                 client.returns_with_token &=
                     !leaves_token_to_client(upstream, repository, &own).await;
+                client.has_no_route = own.as_ref().is_err_and(ResolveError::is_not_found)
+                    && found.clone().await.is_some()
+                    && upstream.check_route().boxed().await.is_err();
                 let Some(occasion) = Occasion::of(&own, *why, client) else {
                     return own;
                 };

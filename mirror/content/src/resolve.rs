@@ -85,6 +85,13 @@ pub enum ResolveError {
 }
 
 impl ResolveError {
+    pub(crate) fn is_not_found(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.is_not_found(),
+            error => matches!(error, Self::NotFound),
+        }
+    }
+
     /// Whether other credentials may succeed.
     pub fn is_about_credentials(&self) -> bool {
         match self {

@@ -601,12 +601,18 @@ impl<'a> ResolveCall<'a> {
     }
 
     async fn is_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
+        if !refusal.is_not_found() {
+            return false;
+        }
+        // The refusal would withdraw a listed name on the nodes that hold it.
+        if self.service.opens_in_outage(self.repository) {
+            return self.upstream.check_route().boxed().await.is_err();
+        }
         let resolver = &self.service.0.resolver;
-        refusal.is_not_found()
-            && resolver
-                .is_unrouted(self.repository, self.target)
-                .boxed()
-                .await
+        resolver
+            .is_unrouted(self.repository, self.target)
+            .boxed()
+            .await
     }
 
     /// Boxed, since few requests take these steps.

@@ -46,8 +46,8 @@ use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
-    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, Priority, ResolveRequest,
-    ResolveTarget, THROTTLED,
+    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, Priority, RegistryOutage,
+    ResolveReply, ResolveRequest, ResolveTarget, THROTTLED,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -409,7 +409,13 @@ async fn resolve(
         // Otherwise any member could make all nodes back off from a registry.
         request.backoff = Duration::ZERO;
     }
+    let repository = request.repository.clone();
     let reply = serving.resolver.answer(request).await;
+    if let ResolveReply::Unavailable { failure, .. } = &reply
+        && failure.cause.outage() == Some(RegistryOutage::Down)
+    {
+        serving.content.probe_after_failure(&repository);
+    }
     Ok(resolve_response(&serving.store, &reply).into_response())
 }
 

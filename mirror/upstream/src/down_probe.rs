@@ -5,7 +5,7 @@
 //!
 //! | either request meets | the registry |
 //! |---|---|
-//! | 5xx, 404 for `/v2/`, no connection, or five seconds of silence | is down |
+//! | 5xx, also from a proxy, 404 for `/v2/`, no connection, or five seconds of silence | is down |
 //! | any other status, including 429 | answers |
 //! | a certificate or a proxy that this node cannot use | answers, since the runtime may have other settings |
 
@@ -16,8 +16,9 @@ use darner_proto::timeouts::{HANGING_REGISTRY, SLOW_REGISTRY};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use http::{Method, StatusCode};
+use hyper_util::client::proxy::matcher::Matcher;
 use parking_lot::Mutex;
-use reqwest::{Request, Response};
+use reqwest::{Request, Response, Url};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::Upstream;
@@ -28,9 +29,12 @@ use crate::error::{UpstreamFault, is_failure};
 use crate::metrics::UpstreamRequestKind;
 use crate::token_request;
 use crate::transport::RegistryTransport;
+use crate::tunnel::tunnel_status;
 
 /// A failed probe stands for this long, so a rollout costs a failing registry one probe per node and second.
 const DOWN_FOR: Duration = Duration::from_secs(1);
+/// For this long after a failed probe, requests are sent once. A pull in an outage probes more often than that.
+const NO_RETRIES_FOR: Duration = Duration::from_secs(5);
 /// For this long after a probe without a response, the next one need not be awaited to its end.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
@@ -50,6 +54,8 @@ pub(crate) struct DownProbes(Mutex<Option<DownProbe>>);
 struct DownProbe {
     /// Set if the probe before it was silent: without a response by then, this one counts as silent too.
     silent_at: Option<Instant>,
+    /// The probe before it had just failed.
+    follows_failure: bool,
     /// The verdict and its time.
     end: Shared<BoxFuture<'static, (ProbeVerdict, Instant)>>,
 }
@@ -87,9 +93,25 @@ impl DownProbes {
             .is_some_and(|(verdict, at)| verdict == ProbeVerdict::Silent && now < at + SILENT_FOR);
         let probe = DownProbe {
             silent_at: was_silent.then(|| now + HANGING_REGISTRY),
+            follows_failure: end.is_some_and(|(verdict, at)| {
+                verdict == ProbeVerdict::Fails && now < at + NO_RETRIES_FOR
+            }),
             end: start().shared(),
         };
         current.insert(probe).clone()
+    }
+
+    /// Whether a probe has just failed, so that a retry would only add to the registry's load.
+    pub(crate) fn has_just_failed(&self) -> bool {
+        self.0
+            .lock()
+            .as_ref()
+            .is_some_and(|probe| match probe.end.clone().now_or_never() {
+                Some((verdict, at)) => {
+                    verdict == ProbeVerdict::Fails && at.elapsed() < NO_RETRIES_FOR
+                }
+                None => probe.follows_failure,
+            })
     }
 
     /// Whether the last verdict was [`ProbeVerdict::Silent`].
@@ -112,6 +134,14 @@ impl Upstream {
             .down_probes
             .verdict(|| start(registry.clone()))
             .await
+    }
+
+    /// Starts a probe without waiting for it. If it fails, this node's next requests are not retried.
+    pub fn start_probe(&self) {
+        let registry = &self.inner.registry;
+        registry
+            .down_probes
+            .join(Instant::now(), || start(registry.clone()));
     }
 
     /// Whether the last probe has got no response.
@@ -168,9 +198,15 @@ async fn send(transport: &RegistryTransport, request: Request) -> Result<Respons
         .and_then(|it| it.as_ref().ok())
         .map(Response::status);
     transport.counts.request(&Method::GET, kind, status);
-    let response = answer
-        .map_err(|_| ProbeVerdict::Silent)?
-        .map_err(|error| verdict_without_response(error, pool.uses_proxy_for(&url)))?;
+    let response = match answer.map_err(|_| ProbeVerdict::Silent)? {
+        Ok(response) => response,
+        Err(error) => {
+            let verdict = verdict_without_response(error, &url, pool.uses_proxy_for(&url));
+            return Err(timeout_at(sent_at + SLOW_REGISTRY, verdict)
+                .await
+                .unwrap_or(ProbeVerdict::Answers));
+        }
+    };
     transport.failures.hosts.of(&url, kind).answered(sent_at);
     if is_failure(response.status()) {
         return Err(ProbeVerdict::Fails);
@@ -178,7 +214,11 @@ async fn send(transport: &RegistryTransport, request: Request) -> Result<Respons
     Ok(response)
 }
 
-fn verdict_without_response(error: reqwest::Error, uses_proxy: bool) -> ProbeVerdict {
+async fn verdict_without_response(
+    error: reqwest::Error,
+    url: &Url,
+    uses_proxy: bool,
+) -> ProbeVerdict {
     let error = match UpstreamFault::network(error) {
         UpstreamFault::Network(error) => error,
         // The node's own rules forbid the address.
@@ -189,12 +229,23 @@ fn verdict_without_response(error: reqwest::Error, uses_proxy: bool) -> ProbeVer
         ConnectCause::UnknownName | ConnectCause::Silence | ConnectCause::Refused => {
             ProbeVerdict::Fails
         }
+        ConnectCause::Proxy if proxy_lacks_server(url).await => ProbeVerdict::Fails,
         ConnectCause::UnknownAuthority
         | ConnectCause::InvalidCertificate
         | ConnectCause::NoTls
         | ConnectCause::Handshake
         | ConnectCause::Proxy => ProbeVerdict::Answers,
     }
+}
+
+async fn proxy_lacks_server(url: &Url) -> bool {
+    let Ok(server) = url.as_str().parse() else {
+        return false;
+    };
+    url.scheme() == "https"
+        && tunnel_status(&Matcher::from_env(), &server)
+            .await
+            .is_some_and(is_failure)
 }
 
 #[cfg(test)]
@@ -234,6 +285,20 @@ mod tests {
             ask(&probes, ProbeVerdict::Answers, now).await.0,
             ProbeVerdict::Answers
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_return_with_an_answer_or_after_five_seconds() {
+        let (probes, now) = (DownProbes::default(), Duration::ZERO);
+        assert!(!probes.has_just_failed());
+        ask(&probes, ProbeVerdict::Fails, now).await;
+        advance(DOWN_FOR).await;
+        assert!(probes.has_just_failed());
+        ask(&probes, ProbeVerdict::Answers, now).await;
+        assert!(!probes.has_just_failed());
+        ask(&probes, ProbeVerdict::Fails, now).await;
+        advance(NO_RETRIES_FOR).await;
+        assert!(!probes.has_just_failed());
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use darner_service::tcp;
 use darner_service::telemetry::with_causes;
-use http::Uri;
+use http::{StatusCode, Uri};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
@@ -15,7 +15,7 @@ use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::ServerName;
 use rustls_platform_verifier::BuilderVerifierExt as _;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt as _;
@@ -65,6 +65,30 @@ async fn tunnel(proxy: &Intercept, server: &Uri) -> io::Result<Box<dyn OutsideSt
     })
 }
 
+/// The status with which the proxy answers `CONNECT` for an HTTPS server. The HTTP client hides it, although a 5xx is about the
+/// server, and a 403 about this node. The caller limits the time.
+pub(crate) async fn tunnel_status(proxies: &Matcher, server: &Uri) -> Option<StatusCode> {
+    let proxy = proxies.intercept(server)?;
+    let address = format!("{}:{}", server.host()?, server.port_u16().unwrap_or(443));
+    let login = match proxy.basic_auth() {
+        Some(login) => format!("Proxy-Authorization: {}\r\n", login.to_str().ok()?),
+        None => String::new(),
+    };
+    let request = format!("CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{login}\r\n");
+    let mut stream = connect_to_proxy(proxy.uri().clone())
+        .await
+        .ok()?
+        .into_inner();
+    stream.write_all(request.as_bytes()).await.ok()?;
+    stream.flush().await.ok()?;
+    let mut start = *b"HTTP/1.1 200";
+    stream.read_exact(&mut start).await.ok()?;
+    match start.strip_prefix(b"HTTP/1.")? {
+        [_, b' ', status @ ..] => StatusCode::from_bytes(status).ok(),
+        _ => None,
+    }
+}
+
 async fn connect_to_proxy(proxy: Uri) -> io::Result<TokioIo<Box<dyn OutsideStream>>> {
     let tcp = dial(&proxy).await?;
     if proxy.scheme_str() != Some("https") {
@@ -97,10 +121,36 @@ fn host_of(uri: &Uri) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn the_status_of_a_refused_tunnel_is_read() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://user:secret@{}", listener.local_addr().unwrap());
+        let proxies = Matcher::builder().https(url).build();
+        let server = Uri::from_static("https://registry.invalid/v2/");
+        for (response, expected) in [
+            ("HTTP/1.1 503 Service Unavailable\r\n\r\n", Some(503)),
+            ("HTTP/1.0 403 Forbidden\r\n\r\n", Some(403)),
+            ("HTTP/1.1 5", None),
+            ("SSH-2.0-x503 server", None),
+        ] {
+            let proxy = async {
+                let (mut client, mut head) = (listener.accept().await.unwrap().0, String::new());
+                while !head.ends_with("\r\n\r\n") {
+                    head.push(client.read_u8().await.unwrap().into());
+                }
+                client.write_all(response.as_bytes()).await.unwrap();
+                head
+            };
+            let (head, status) = tokio::join!(proxy, tunnel_status(&proxies, &server));
+            assert!(head.starts_with("CONNECT registry.invalid:443 "), "{head}");
+            assert!(head.contains("dXNlcjpzZWNyZXQ="), "{head}");
+            assert_eq!(status.map(|it| it.as_u16()), expected, "{response}");
+        }
+    }
 
     #[tokio::test]
     async fn the_proxy_gets_the_servers_name_and_its_own_login() {

@@ -370,6 +370,54 @@ fn a_holder_gives_nothing_unless_it_finds_the_registry_down_and_shares_private_i
     });
 }
 
+#[test]
+fn a_gateway_without_a_route_is_an_outage_and_a_missing_image_is_none() {
+    scene::run("open_in_outage_gateway", async |scene| {
+        let company = Company::start();
+        let image = company.push("team/app", &["a"]);
+        let cluster = company.cluster(scene, 3, listing).await?;
+        let [holder, anonymous, member] = &cluster.mirrors[..] else {
+            unreachable!()
+        };
+        pull_as_member(holder, &image).await?;
+        company.fail(Some((404, "")));
+        pull_without_login(anonymous, &image).await?;
+        pull_as_member(member, &image).await?;
+        company.fail(Some((404, "/team/app/")));
+        check_is_closed_at(anonymous, &image).await
+    });
+}
+
+#[test]
+fn a_pull_in_an_outage_repeats_no_request_for_its_layers() {
+    scene::run("open_in_outage_requests", async |scene| {
+        let company = Company::start();
+        let (first, image) = (
+            company.push("team/first", &["first"]),
+            company.push("team/app", &["a", "b", "c", "d", "e"]),
+        );
+        let cluster = company.cluster(scene, 2, listing).await?;
+        for image in [&image, &first] {
+            pull_as_member(&cluster.mirrors[0], image).await?;
+        }
+        company.fail(Some((503, "")));
+        pull_without_login(&cluster.mirrors[1], &first).await?;
+        let before = company.server.seen().len();
+        pull_as_member(&cluster.mirrors[1], &image).await?;
+        let requests = company.server.seen().split_off(before);
+        for blob in &image.blobs {
+            let path = image.blob_path(blob);
+            let count = requests
+                .iter()
+                .filter(|it| it.path.ends_with(&path))
+                .count();
+            // The owner and the node each send a `HEAD` and the `GET` that replaces it, and the client's login one request.
+            ensure!((1..=5).contains(&count), "{count} requests for {path}");
+        }
+        Ok(())
+    });
+}
+
 async fn until_printed(scene: &Scene, arguments: &[&str], status: i32, text: &str) -> Result<()> {
     let check = || {
         let output = run_darner(scene, arguments, "")?;

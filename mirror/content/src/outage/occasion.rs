@@ -12,6 +12,8 @@ use crate::{Descriptor, ResolutionReason, ResolveError};
 pub(super) struct OutageClient {
     pub(super) is_assumed_down: bool,
     pub(super) has_followed_challenge: bool,
+    /// Its request has got 404, and so has `/v2/`.
+    pub(super) has_no_route: bool,
     /// A demand for a token sends the client to the mirror's own token service.
     pub(super) returns_with_token: bool,
     /// It asks for a tag, and may have an account to which the registry shows another image than to anonymous clients.
@@ -47,6 +49,7 @@ impl Occasion {
             };
         };
         let is_failure = match error {
+            _ if client.has_no_route => true,
             ResolveError::Unavailable(failure) => failure.cause != FailureCause::RateLimited,
             ResolveError::AccessUnknown(cause) => {
                 cause.is_some_and(|it| it != FailureCause::RateLimited)
@@ -91,6 +94,7 @@ mod tests {
     const ASSUMED: OutageClient = OutageClient {
         is_assumed_down: true,
         has_followed_challenge: false,
+        has_no_route: false,
         returns_with_token: true,
         may_be_shown_other_image: false,
     };

@@ -149,6 +149,10 @@ async fn with_retries(
         if request.is_further_range && endpoint.transport.slots.is_gateway_share_used() {
             return Err(fault);
         }
+        if request.download.is_none() && !fault.is_limit() && endpoint.down_probes.has_just_failed()
+        {
+            return Err(fault);
+        }
         let pause = pauses.of_request(request, &fault, is_requeued);
         let Some(pause) = pause.filter(|_| request.admit(endpoint).is_ok()) else {
             return Err(fault);
