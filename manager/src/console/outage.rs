@@ -22,6 +22,11 @@ const SORTS: SortKeys<ImageForecast> = &[
     ("Would pull", |it| it.verdict.as_str().into()),
 ];
 
+#[derive(Debug, Clone, serde::Deserialize)]
+pub(super) struct OutageSearch {
+    name: Option<String>,
+}
+
 /// A page is updated twice a second, and a forecast visits every image on every node. So a visit computes it once.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ForecastOfVisit(Arc<OnceCell<OutageForecast>>);
@@ -43,7 +48,7 @@ impl ForecastOfVisit {
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<OutageQuery>, Problem>,
+    listing: Result<ListQuery<OutageSearch>, Problem>,
 ) -> Response {
     let forecast = ForecastOfVisit::default();
     let render = move |api, visit, listing| page(api, visit, listing, forecast.clone());
@@ -53,7 +58,7 @@ pub(super) async fn show(
 async fn page(
     api: Api,
     visit: PageVisit,
-    listing: ListQuery<OutageQuery>,
+    listing: ListQuery<OutageSearch>,
     forecast: ForecastOfVisit,
 ) -> Result<ConsolePage, Problem> {
     let forecast = forecast

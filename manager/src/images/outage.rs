@@ -20,6 +20,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
 use darner_proto::outage::report::OutageReport;
+use darner_proto::outage::scope::is_listed;
 
 use super::Visibility;
 use crate::membership::MemberKey;
@@ -151,6 +152,10 @@ fn is_named(text: &str, found: &NameForecast<'_>, wanted: &str) -> bool {
             .strip_suffix(end)
             .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
     };
+    if wanted.contains('*') {
+        let (pattern, name) = (wanted.parse().ok(), found.name.as_ref());
+        return name.is_some_and(|(repository, _)| is_listed(pattern.as_slice(), repository));
+    }
     if let (Some((name, digest)), Some((repository, _))) = (wanted.split_once('@'), &found.name) {
         let name = name
             .rsplit_once(':')
@@ -161,7 +166,7 @@ fn is_named(text: &str, found: &NameForecast<'_>, wanted: &str) -> bool {
     if wanted
         .rsplit('/')
         .next()
-        .is_some_and(|last| last.contains(':'))
+        .is_some_and(|last| last.contains(':') && !last.ends_with(':'))
     {
         // It may also be a registry with its port.
         return ends_in(text, wanted)

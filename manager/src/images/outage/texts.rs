@@ -41,24 +41,23 @@ pub(super) fn explain(
     let list = format!(
         "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all mirrors and seeds"
     );
-    let preheat = format!("darner preheat {image}");
+    let preheat = format!("darner preheat {image} --to seeds");
+    let copy_private = format!("give the seeds credentials for the registry, and run {preheat}");
     let (why, remedy) = match cause {
         OutageCause::NotListed => ("private and not listed", list),
         OutageCause::PartlyListed => ("private, and only some mirrors list it", list),
         OutageCause::PartNotListed => (
-            "a part of it is known only from another repository, or from none",
-            "list that repository too, or pull the image on a node that has none of its layers"
-                .to_owned(),
+            "the nodes have a layer of it only from an image that is not listed, such as one with the same base",
+            copy_private,
         ),
         OutageCause::KeptOnNode => (
             "nodes do not share its registry's private images",
             "remove keep_private_on_node and [identity] insecure, and keep a private store"
                 .to_owned(),
         ),
-        OutageCause::LayersMissing if found.is_private => (
-            "layers are discarded or evicted",
-            format!("give the seeds credentials for the registry, and run {preheat}"),
-        ),
+        OutageCause::LayersMissing if found.is_private => {
+            ("layers are discarded or evicted", copy_private)
+        }
         OutageCause::LayersMissing => ("layers are discarded or evicted", format!("run {preheat}")),
         OutageCause::Unconfirmed if found.is_private => (
             "not confirmed by the registry",
@@ -130,7 +129,7 @@ pub(super) fn warnings(
     let alone = select(|it| it.outcome == Ok(1));
     if !alone.is_empty() {
         let text = format!(
-            "only one node holds {}; darner preheat NAME copies an image to the seeds",
+            "only one node holds {}; darner preheat NAME --to seeds makes copies, for which a private image needs credentials on the seeds",
             some_names(&alone)
         );
         warn("one_holder", text, alone);
