@@ -8,7 +8,7 @@
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufRead, Read as _, Write};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -30,6 +30,8 @@ pub(crate) enum TarKind {
     BlockDevice,
     Directory,
     Fifo,
+    /// Its records have no effect on other entries.
+    GlobalHeader,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +75,11 @@ impl<R: BufRead> TarReader<R> {
             let mut entry = parse_header(&block)?;
             match block[156] {
                 b'x' => records = parse_records(&self.extension(entry.size)?)?,
+                b'g' => {
+                    entry.apply(parse_records(&self.extension(entry.size)?)?)?;
+                    entry.kind = TarKind::GlobalHeader;
+                    return Ok(Some(entry));
+                }
                 b'L' => long_name = until_nul(&self.extension(entry.size)?).to_vec(),
                 b'K' => long_target = until_nul(&self.extension(entry.size)?).to_vec(),
                 flag => {
@@ -125,8 +132,10 @@ impl<R: BufRead> TarReader<R> {
     }
 
     fn next_header(&mut self) -> Result<Option<[u8; BLOCK]>> {
-        self.unread += std::mem::take(&mut self.padding);
         self.copy_content(&mut io::sink())?;
+        // The archive may end within the padding.
+        let mut padding = (&mut self.source).take(std::mem::take(&mut self.padding));
+        io::copy(&mut padding, &mut io::sink())?;
         let header = self.next_block()?;
         ensure!(
             header.is_some() || self.next_block()?.is_none(),

@@ -1,9 +1,11 @@
 //! Writes a layer's entries into an empty directory, with the result that containerd's overlayfs snapshotter gets. Blocks.
 //!
-//! Nothing is written outside that directory: no name has `..`, each parent is a directory that this module has created, no
-//! directory is ever removed, and no call follows a link in a name's last part. An archive that needs more is refused.
+//! Nothing is written outside that directory: no name has `..`, links in a name's parent are resolved within the tree, the
+//! resulting parent is a directory that this module has created, no directory is ever removed, and no call follows a link in
+//! a name's last part. An archive that needs more is refused.
 
 mod implicit;
+mod links;
 #[cfg(test)]
 mod tests;
 
@@ -49,6 +51,7 @@ pub(crate) struct LayerTree {
     directories: BTreeMap<PathBuf, LayerDirectory>,
     directory_memory: usize,
     has_implicit_directories: bool,
+    has_followed_links: bool,
 }
 
 #[derive(Debug)]
@@ -74,6 +77,7 @@ impl LayerTree {
             directories: BTreeMap::new(),
             directory_memory: 0,
             has_implicit_directories: false,
+            has_followed_links: false,
         };
         let mut reader = TarReader::new(archive);
         while let Some(entry) = reader.next_entry()? {
@@ -113,10 +117,16 @@ impl LayerTree {
         let Some((parent, last)) = name.parent().zip(name.file_name()) else {
             return Ok(());
         };
-        self.create_parents(parent)?;
+        let parent = self.resolve(parent)?;
+        let name = parent.join(last);
+        self.create_parents(&parent)?;
         if let Some(hidden) = last.as_bytes().strip_prefix(WHITEOUT) {
-            return self.white_out(parent, hidden, entry);
+            return self.white_out(&parent, hidden, entry);
         }
+        ensure!(
+            entry.kind == TarKind::Directory || !self.has_directory(&name),
+            "cannot replace an earlier directory"
+        );
         let (root, mode) = (&self.root, Mode::from_raw_mode(entry.mode & 0o777));
         let device = fs::makedev(entry.device.0, entry.device.1);
         let special = |kind| self.replace(&name, || fs::mknodat(root, &name, kind, mode, device));
@@ -137,12 +147,13 @@ impl LayerTree {
             }
             TarKind::HardLink => {
                 let target = relative(&entry.link_target)?;
+                const UNUSUAL: &str = "the hard link has an unusual target";
                 let is_plain =
                     !entry.link_target.ends_with(b"/") && !entry.link_target.ends_with(b"/.");
-                ensure!(
-                    is_plain && target.parent().is_some_and(|it| self.has_directory(it)),
-                    "the hard link has an unusual target"
-                );
+                let (parent, last) = target.parent().zip(target.file_name()).context(UNUSUAL)?;
+                let parent = self.resolve(parent)?;
+                ensure!(is_plain && self.has_directory(&parent), UNUSUAL);
+                let (root, target) = (&self.root, parent.join(last));
                 self.replace(&name, || {
                     fs::linkat(root, &target, root, &name, AtFlags::empty())
                 })?;
@@ -153,8 +164,23 @@ impl LayerTree {
             TarKind::CharacterDevice => special(FileType::CharacterDevice)?,
             TarKind::BlockDevice => special(FileType::BlockDevice)?,
             TarKind::Fifo => special(FileType::Fifo)?,
+            // containerd creates its parents like those of any entry, and removes what has its name.
+            TarKind::GlobalHeader => {
+                let is_new = matches!(fs::statat(root, &name, NO_FOLLOW), Err(Errno::NOENT));
+                ensure!(is_new, "the global header has the name of an earlier entry");
+                return Ok(());
+            }
         }
         self.set_metadata(&name, entry)
+    }
+
+    fn resolve(&mut self, parent: &Path) -> Result<PathBuf> {
+        if self.has_directory(parent) {
+            return Ok(parent.to_owned());
+        }
+        let resolved = links::resolve(&self.path, parent)?;
+        self.has_followed_links |= resolved != parent;
+        Ok(resolved)
     }
 
     fn has_directory(&self, name: &Path) -> bool {
@@ -184,7 +210,7 @@ impl LayerTree {
         for name in missing.into_iter().rev() {
             let mode = Mode::from_raw_mode(0o755);
             match fs::mkdirat(&self.root, name, mode) {
-                Err(Errno::EXIST) => bail!("the name leads through a link or a file"),
+                Err(Errno::EXIST) => bail!("the name leads through a file"),
                 created => created?,
             }
             fs::chmodat(&self.root, name, mode, AtFlags::empty())?;
@@ -196,10 +222,16 @@ impl LayerTree {
     /// A later entry replaces an earlier one with the same name.
     fn replace<T>(&self, name: &Path, create: impl Fn() -> Result<T, Errno>) -> Result<T> {
         match create() {
-            Err(Errno::EXIST) => fs::unlinkat(&self.root, name, AtFlags::empty())
-                .context("cannot replace an earlier entry")?,
+            Err(Errno::EXIST) => {}
             created => return Ok(created?),
         }
+        // At the end, containerd resolves the names of directories again to set their times.
+        ensure!(
+            !(self.has_followed_links && self.path.join(name).is_symlink()),
+            "the entry replaces a link that earlier entries may have followed"
+        );
+        fs::unlinkat(&self.root, name, AtFlags::empty())
+            .context("cannot replace an earlier entry")?;
         Ok(create()?)
     }
 
@@ -207,6 +239,9 @@ impl LayerTree {
         const OWN_FILES: &str = "the whiteout may remove files of its own layer";
         let name = parent.join(OsStr::from_bytes(hidden));
         match (self.position, hidden) {
+            _ if entry.kind == TarKind::GlobalHeader => {
+                bail!("a global header is named like a whiteout")
+            }
             (_, b"" | b"." | b"..") => bail!("the whiteout has no name"),
             // Here containerd removes what had no entry of its own.
             (LayerPosition::Base, OPAQUE) => ensure!(!self.has_implicit_directories, OWN_FILES),

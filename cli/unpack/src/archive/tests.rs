@@ -98,6 +98,25 @@ fn the_size_of_a_directory_hides_no_entry() {
 }
 
 #[test]
+fn a_global_header_changes_no_other_entry_and_the_last_padding_may_be_missing() {
+    let file = entry(EntryType::Regular, "f", "content");
+    let global = entry(EntryType::XGlobalHeader, "g", "13 path=long\n10 size=4\n");
+    let entries = read(&[&global, &file[..BLOCK + "content".len()]].concat()).unwrap();
+    let found = Vec::from_iter(
+        entries
+            .iter()
+            .map(|(entry, content)| (entry.kind, &entry.name[..], &content[..])),
+    );
+    assert_eq!(
+        found,
+        [
+            (TarKind::GlobalHeader, &b"long"[..], &b""[..]),
+            (TarKind::File, b"f", b"content")
+        ]
+    );
+}
+
+#[test]
 fn unusual_archives_are_refused() {
     let file = entry(EntryType::Regular, "f", "content");
     for (archive, why) in [
@@ -105,7 +124,7 @@ fn unusual_archives_are_refused() {
         (with_records("11 size=-1\n"), "number"),
         (with_records("18 uid=4294967295\n"), "ID"),
         (with_records("99 path=a\n"), "PAX"),
-        (entry(EntryType::XGlobalHeader, "g", ""), "type g"),
+        (entry(EntryType::Continuous, "c", ""), "type 7"),
         ([&[0; BLOCK], &file[..]].concat(), "empty block"),
         ([b"g", &file[1..]].concat(), "checksum"),
         (file[..BLOCK + 3].to_vec(), "ends within an entry"),

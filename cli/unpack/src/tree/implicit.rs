@@ -9,17 +9,18 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rustix::fs::{self, Mode, XattrFlags};
 use rustix::io::Errno;
 
-use super::{LayerTree, TRUSTED};
+use super::{LayerTree, TRUSTED, links};
 
 /// Linux's limit for a value, and for the list of names.
 const MAX_ATTRIBUTE: usize = 64 << 10;
 
 impl LayerTree {
-    pub(super) fn inherit(&self, lower: &[PathBuf]) -> Result<()> {
+    /// `lower` has the directories of the layers below, the nearest first.
+    pub(crate) fn inherit(&self, lower: &[PathBuf]) -> Result<()> {
         let mut with_setgid = HashSet::new();
         // Parents sort before their children.
         for (name, directory) in self.directories.iter().filter(|(_, it)| it.is_implicit) {
@@ -56,21 +57,20 @@ impl LayerTree {
     }
 }
 
-/// The nearest layer that has the name decides, even below an opaque directory.
+/// The nearest layer that has the name decides, even below an opaque directory. A link counts only within its own layer.
 fn find(name: &Path, lower: &[PathBuf]) -> Result<Option<PathBuf>> {
-    'layers: for layer in lower {
-        let (mut path, whole) = (layer.clone(), layer.join(name));
-        for part in name {
-            path.push(part);
-            match path.symlink_metadata() {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue 'layers,
-                Err(error) => return Err(error.into()),
-                Ok(found) if found.is_dir() => {}
-                Ok(found) if path == whole && !found.is_symlink() => return Ok(None),
-                Ok(_) => bail!("a lower layer has a link or a file in its path"),
-            }
+    for layer in lower {
+        let resolved = links::resolve(layer, name)?;
+        // The root of a staged layer does not have its final mode yet.
+        ensure!(
+            resolved.file_name().is_some(),
+            "a lower layer links it to the root"
+        );
+        let path = layer.join(resolved);
+        match path.symlink_metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            found => return Ok(found?.is_dir().then_some(path)),
         }
-        return Ok(Some(whole));
     }
     Ok(None)
 }

@@ -30,6 +30,7 @@ pub(super) struct LayerDice {
     bytes: std::vec::IntoIter<u8>,
     /// Whether to add entries that builders do not write, and that containerd may refuse too.
     is_unusual: bool,
+    is_base: bool,
 }
 
 impl LayerDice {
@@ -37,19 +38,52 @@ impl LayerDice {
         Self {
             bytes: noise(seed, 1 << 14).into_iter(),
             is_unusual: seed.is_multiple_of(2),
+            is_base: true,
         }
     }
 
     pub(super) fn layer(&mut self) -> Result<GeneratedLayer> {
         let (mut builder, mut names) = (Builder::new(Vec::new()), Vec::new());
+        if let name @ ("pax_global_header" | "/a/GlobalHead.1") =
+            self.pick(&["", "", "pax_global_header", "/a/GlobalHead.1"])
+        {
+            append(
+                &mut builder,
+                plain_header(name),
+                EntryType::XGlobalHeader,
+                b"11 uid=777\n",
+            )?;
+        }
+        // Names that begin with `l` lead through a link of this layer, or of one below.
+        for name in ["l", "b/l"] {
+            if let target @ [_, ..] = self
+                .pick(&["", "", "", "a", "/b", "../a/b", "./new", "/b/l"])
+                .as_bytes()
+            {
+                let mut header = plain_header(name);
+                header.set_link_name_literal(target)?;
+                append(&mut builder, header, EntryType::Symlink, b"")?;
+            }
+        }
         for _ in 0..self.pick(&[1, 4, 10, 25]) {
             self.add_entry(&mut builder, &mut names)?;
         }
-        let tar = [
-            builder.get_ref().clone(),
-            vec![0; self.pick(&[0, 512, 1024, 10240])],
-        ]
-        .concat();
+        self.is_base = false;
+        let mut tar = builder.get_ref().clone();
+        match self.pick(&[0, 512, 1024, 10240, usize::MAX]) {
+            usize::MAX => {
+                // Some builders do not pad the last file.
+                append(
+                    &mut builder,
+                    plain_header("last"),
+                    EntryType::Regular,
+                    b"short",
+                )?;
+                tar = builder.get_ref().clone();
+                tar.truncate(tar.len() - 512 + b"short".len());
+            }
+            zeros => tar.resize(tar.len() + zeros, 0),
+        }
         let (mut packed, compression) = (Vec::new(), self.pick(&["gzip", "gzip", "zstd", "none"]));
         // Several members or frames, as parallel compressors write them.
         for part in tar.chunks(100_000) {
@@ -78,7 +112,7 @@ impl LayerDice {
         use EntryType::{Block, Char, Directory, Fifo, Link, Regular, Symlink};
         let (long, mut name) = ("ü ".repeat(40), self.pick(&["", "", "./", "/"]).to_owned());
         for _ in 0..self.pick(&[0, 1, 1, 2, 3]) {
-            name = name + self.usually(&["a", "a", "b", &long], &["f", "..", ".", ""]) + "/";
+            name = name + self.usually(&["a", "a", "b", "l", &long], &["f", "..", ".", ""]) + "/";
         }
         let kinds = [
             Link, Regular, Regular, Regular, Regular, Directory, Directory, Directory, Symlink,
@@ -86,10 +120,16 @@ impl LayerDice {
         ];
         let kind = self.pick(&kinds[usize::from(names.is_empty())..]);
         let whiteout = format!(".wh.{}", builder.get_ref().len());
+        // Darner leaves most base layers with this whiteout to containerd, and then all layers above.
+        let opaque = if self.is_base && self.bytes.next() > Some(30) {
+            "g"
+        } else {
+            ".wh..wh..opq"
+        };
         name += match kind {
             Directory => self.usually(&["a/", "b", "."], &["f"]),
             Regular => self.usually(
-                &["f", "g", "h", "i", &whiteout, ".wh..wh..opq"],
+                &["f", "g", "h", "i", &whiteout, opaque],
                 &["a", ".wh.a", ".wh.f", ".wh."],
             ),
             Link => self.usually(&["link"], &["f", "a"]),
@@ -146,6 +186,13 @@ impl LayerDice {
         };
         append(builder, header, kind, &noise(self.bytes.len() as u64, size))
     }
+}
+
+fn plain_header(name: &str) -> Header {
+    let mut header = Header::new_ustar();
+    header.as_mut_bytes()[..name.len()].copy_from_slice(name.as_bytes());
+    header.set_mode(0o644);
+    header
 }
 
 fn append(
