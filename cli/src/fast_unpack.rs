@@ -1,5 +1,7 @@
 //! `darner fast-unpack`: runs [`darner_unpack`] without a network.
 
+mod liveness;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -33,6 +35,12 @@ pub(crate) struct FastUnpackArgs {
     /// Leave an image to containerd if a busy node gives this process fewer CPU cores; 0 never does
     #[arg(long, value_name = "CORES", default_value = "0.5")]
     min_cores: f64,
+    /// Also unpack for Docker, if it uses containerd's image store
+    #[arg(long)]
+    docker: bool,
+    /// Only check that the process at --socket responds, as a liveness probe
+    #[arg(long)]
+    pub(crate) probe: bool,
 }
 
 /// Must precede the first other thread, since each thread has its own network namespace.
@@ -48,15 +56,22 @@ pub(crate) async fn run(args: FastUnpackArgs) -> ExitCode {
         containerd_config,
         root,
         min_cores,
+        docker,
+        probe,
     } = args;
+    if probe {
+        return liveness::probe(&socket).await;
+    }
     let options = FastUnpackOptions {
         containerd_socket,
         containerd_config,
         root,
         min_cores,
+        docker,
         log: say,
     };
     let shutdown = ProcessShutdown::default();
+    shutdown.spawn(liveness::feed_watchdog(socket.clone(), shutdown.clone()));
     let status = socket_service::run(&socket, async |listener| {
         darner_unpack::serve(listener, options, &shutdown).await
     })

@@ -173,7 +173,8 @@ pub fn main() -> ExitCode {
     // Memory holds clients' credentials: disable core dumps, and let only root attach.
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     raise_file_limit();
-    if let DarnerCommand::FastUnpack(_) = command
+    if let DarnerCommand::FastUnpack(args) = &command
+        && !args.probe
         && let Err(error) = fast_unpack::leave_network()
     {
         run::say(format_args!("error: {error:#}"));

@@ -67,7 +67,7 @@ pub(crate) struct SetupArgs {
     #[arg(long)]
     discard_unpacked_layers: bool,
     /// Start pods sooner: add a systemd service that unpacks layers for containerd while they download. It runs
-    /// as root, and acts on pulls by Kubernetes and crictl
+    /// as root, and acts on pulls by Kubernetes and crictl. If you name the runtime docker, it also acts on `docker pull`
     #[arg(long)]
     fast_unpack: bool,
     /// Do not make the mirror's systemd service read the layers that the runtime keeps
@@ -121,6 +121,8 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         };
     }
     let (runtimes, output) = (RuntimeChoice::runtimes(&args.run.runtime), args.run.output);
+    let fast_unpack_for_docker =
+        args.fast_unpack && args.run.runtime.contains(&RuntimeChoice::Docker);
     let session = args.run.session();
     let ca = args.tls.then(|| session.authority(args.ca.as_deref()));
     let ca = match ca.transpose() {
@@ -144,6 +146,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         discard_unpacked_layers: args.discard_unpacked_layers,
         runtime_content: !args.no_runtime_content,
         fast_unpack: args.fast_unpack,
+        fast_unpack_for_docker,
     };
     let probe = match (args.probe, args.no_proof) {
         (_, true) => None,

@@ -12,6 +12,7 @@ from starts import TIMEOUT, apply, create_team, pod, team, uninstall
 VALUES = [
     # The unoptimised mirror and the control plane share the CPUs with it.
     "--set=fastUnpack.enabled=true,fastUnpack.minCores=0,withoutServers.enabled=true",
+    "--set=fastUnpack.resources.requests.cpu=500m",
     # Keeps pulls running for long enough to interrupt them.
     "--set=mirror.settings.limits\\.upstream=4MiB/s",
 ]
@@ -29,7 +30,7 @@ def record(node: Node, image: str) -> dict:
 
 
 def wait_for_ingests(node: Node, count: int) -> None:
-    wait_for("unpacking", TIMEOUT, lambda: ctr(node, "content", "active").count("darner-fast-unpack") >= count)
+    wait_for("unpacking", TIMEOUT, lambda: ctr(node, "content", "active").count("layer-sha256") >= count)
 
 
 def start_pod(name: str, node: Node, image: str, policy: str = "IfNotPresent") -> None:
@@ -56,7 +57,7 @@ def small_pull_passes(cluster: Cluster, old: Node, new: Node) -> None:
             assert not any(pull.done() for pull in pulls[:slow]), f"{node.name}: the small pull has waited"
             for pull in pulls:
                 pull.result()
-        assert [record(node, image)["layers"] for image in large] == [1, 1, 0, 0]
+        assert [record(node, image)["layers"] for image in large] == ([1, 1, 1, 1] if node is old else [1, 1, 0, 0])
 
 
 def killed_in_a_pull(cluster: Cluster, node: Node) -> None:

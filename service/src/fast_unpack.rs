@@ -2,7 +2,7 @@
 //!
 //! The mirror connects to that process's Unix socket, and sends one [`UnpackRequest`] on each connection. A message is JSON
 //! after its length in four bytes. Either end closes the connection at a message that it does not know, and containerd then
-//! unpacks the image itself.
+//! unpacks the image itself. Unknown fields are ignored, and those that version 0.4.0 lacks have defaults.
 
 use std::io;
 use std::time::Duration;
@@ -31,28 +31,89 @@ const MAX_MESSAGE: usize = 2 * MAX_CONFIG + 100;
 pub enum UnpackRequest {
     /// Asks whether this node can unpack at all. The response is [`UnpackEvent::Done`].
     Check,
+    /// Asks only whether the process responds. The response is [`UnpackEvent::Done`].
+    Ping,
     /// A client is waiting for this image config. Closing the connection cancels the work.
     Image { config: String },
-    /// The layer of an [`UnpackEvent::Fetch`] follows, up to the end of the connection.
-    Layer { id: u64 },
+    /// The layer of an [`UnpackEvent::Fetch`] follows from `offset`, up to the end of the connection.
+    Layer {
+        id: u64,
+        #[serde(default)]
+        offset: u64,
+    },
 }
 
-/// `layers` counts the snapshots that are committed.
+/// `layers` counts the image's snapshots that the process has committed, also for another pull.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnpackEvent {
+    /// The mirror may begin before `offset`.
     Fetch {
         id: u64,
         digest: Digest,
+        #[serde(default)]
+        offset: u64,
     },
     Progress {
         layers: u64,
+        counts: Option<LayerCounts>,
     },
     /// `reason` says why the other layers are left to containerd.
     Done {
         layers: u64,
+        counts: Option<LayerCounts>,
         reason: Option<String>,
+        obstacle: Option<UnpackObstacle>,
     },
+}
+
+/// The layers for which the node had no snapshot. One that the process unpacks for another pull counts only there.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayerCounts {
+    pub unpacked: u64,
+    pub left: u64,
+}
+
+/// The kind of reason for which layers are left to containerd.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UnpackObstacle {
+    Busy,
+    Cancelled,
+    Cpu,
+    Disk,
+    Download,
+    /// containerd has not asked the mirror for the config, or the config is too large.
+    NoConfig,
+    /// The client is not one for which the process unpacks.
+    OtherClient,
+    /// containerd unpacks the layer for another pull.
+    Shared,
+    /// The process is missing or stuck.
+    Unavailable,
+    UnsuitableNode,
+    UnusualImage,
+    #[serde(other)]
+    Other,
+}
+
+impl UnpackObstacle {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Busy => "busy",
+            Self::Cancelled => "cancelled",
+            Self::Cpu => "cpu",
+            Self::Disk => "disk",
+            Self::Download => "download",
+            Self::NoConfig => "no_config",
+            Self::OtherClient => "other_client",
+            Self::Shared => "shared",
+            Self::Unavailable => "unavailable",
+            Self::UnsuitableNode => "unsuitable_node",
+            Self::UnusualImage => "unusual_image",
+            Self::Other => "other",
+        }
+    }
 }
 
 /// # Errors
@@ -76,4 +137,36 @@ pub async fn receive<T: DeserializeOwned>(connection: &mut UnixStream) -> io::Re
         Ok(serde_json::from_slice(&json)?)
     };
     timeout(SILENCE_TIMEOUT, read).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_older_and_newer_versions_are_understood() {
+        let layer = serde_json::from_str(r#"{"layer":{"id":7}}"#);
+        assert!(matches!(
+            layer,
+            Ok(UnpackRequest::Layer { id: 7, offset: 0 })
+        ));
+        let old = serde_json::from_str(r#"{"done":{"layers":1,"reason":null}}"#);
+        assert!(matches!(
+            old,
+            Ok(UnpackEvent::Done {
+                layers: 1,
+                counts: None,
+                obstacle: None,
+                ..
+            })
+        ));
+        let new = serde_json::from_str(r#"{"done":{"layers":1,"obstacle":"new","more":1}}"#);
+        assert!(matches!(
+            new,
+            Ok(UnpackEvent::Done {
+                obstacle: Some(UnpackObstacle::Other),
+                ..
+            })
+        ));
+    }
 }

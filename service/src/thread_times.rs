@@ -1,4 +1,4 @@
-//! Measures how much CPU time this process gets, and how much it waits for.
+//! Measures how much CPU time a process gets, and how much it waits for.
 //!
 //! The kernel counts how long each thread has run, and how long it has waited on a run queue. That works with both
 //! versions of cgroups, and needs no permissions. Without those counters the process never counts as starved.
@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs;
+use std::path::{Path, PathBuf};
 
 /// Sums over all threads, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,23 +34,39 @@ impl ThreadTimes {
     }
 }
 
-/// Reads the kernel's counters.
-#[derive(Debug, Default)]
+/// Reads the kernel's counters, by default those of this process.
+#[derive(Debug)]
 pub struct ThreadSampler {
+    /// The process's directory in `/proc`.
+    directory: PathBuf,
     threads: HashMap<OsString, ThreadTimes>,
     process_ticks: Option<u64>,
 }
 
+impl Default for ThreadSampler {
+    fn default() -> Self {
+        Self::of_process("self")
+    }
+}
+
 impl ThreadSampler {
+    pub fn of_process(id: impl std::fmt::Display) -> Self {
+        Self {
+            directory: format!("/proc/{id}").into(),
+            threads: HashMap::new(),
+            process_ticks: None,
+        }
+    }
+
     /// What all threads have added since the last call.
     pub fn sample(&mut self) -> ThreadTimes {
-        let (mut added, ticks) = (ThreadTimes::default(), process_ticks());
+        let (mut added, ticks) = (ThreadTimes::default(), process_ticks(&self.directory));
         // An idle process reads one file, not one for each thread.
         if std::mem::replace(&mut self.process_ticks, ticks) == ticks {
             return added;
         }
         let earlier = std::mem::take(&mut self.threads);
-        for thread in fs::read_dir("/proc/self/task")
+        for thread in fs::read_dir(self.directory.join("task"))
             .into_iter()
             .flatten()
             .flatten()
@@ -71,8 +88,8 @@ impl ThreadSampler {
 }
 
 /// The sum of `utime` and `stime`, which usually count hundredths of a second.
-fn process_ticks() -> Option<u64> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+fn process_ticks(directory: &Path) -> Option<u64> {
+    let stat = fs::read_to_string(directory.join("stat")).ok()?;
     let after_name = stat.rsplit_once(") ")?.1.split(' ');
     after_name
         .skip(11)

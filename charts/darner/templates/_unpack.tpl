@@ -31,6 +31,13 @@ args:
   {{- if hasKey .Values.fastUnpack "minCores" }}
   - --min-cores={{ .Values.fastUnpack.minCores }}
   {{- end }}
+# A frozen process blocks containerd's download of the layers that it was writing. This ends it within half a minute.
+livenessProbe:
+  exec: { command: [/darner, fast-unpack, --probe] }
+  periodSeconds: 6
+  timeoutSeconds: 6
+  failureThreshold: 3
+  terminationGracePeriodSeconds: 1
 volumeMounts:
   - { name: fast-unpack, mountPath: /run/darner-fast-unpack }
   # Takes the place of the pod's token.

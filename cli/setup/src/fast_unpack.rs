@@ -5,6 +5,7 @@ use darner_service::fast_unpack::SOCKET;
 use crate::host::HostRoot;
 use crate::plan::{Edit, OURS, TargetFile};
 use crate::report::SetupReport;
+use crate::runtimes::docker;
 use crate::service::{ROLES, has_unit};
 
 pub(crate) const UNIT: &str = "/etc/systemd/system/darner-fast-unpack.service";
@@ -25,6 +26,9 @@ ExecStart=darner fast-unpack $OPTIONS
 Restart=always
 RestartSec=2
 RestartPreventExitStatus=2
+# A frozen process blocks containerd's download of the layers that it was writing.
+WatchdogSec=20
+WatchdogSignal=SIGKILL
 CapabilityBoundingSet=CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_FSETID CAP_MKNOD CAP_SETFCAP CAP_SYS_ADMIN
 LockPersonality=yes
 MemoryDenyWriteExecute=yes
@@ -34,9 +38,21 @@ RestrictAddressFamilies=AF_UNIX
 SystemCallArchitectures=native
 ";
 
-pub(crate) fn files(host: &HostRoot, report: &mut SetupReport) -> Vec<TargetFile> {
+pub(crate) fn files(
+    host: &HostRoot,
+    for_docker: bool,
+    report: &mut SetupReport,
+) -> Vec<TargetFile> {
+    let (command, mut unit) = ("darner fast-unpack", UNIT_TEXT.to_owned());
+    let flag = if for_docker { " --docker" } else { "" };
+    if for_docker {
+        unit = unit.replace(command, &format!("{command}{flag}"));
+        if let Some(obstacle) = docker::unpacking_obstacle(host) {
+            report.warn(format!("--fast-unpack has no effect on Docker: {obstacle}"));
+        }
+    }
     if !has_unit(host) {
-        report.warn("--fast-unpack has no effect, because the mirror is not a systemd service here; run `darner fast-unpack` as root, and name its socket in the mirror's [runtimes] fast_unpack".to_owned());
+        report.warn(format!("--fast-unpack has no effect, because the mirror is not a systemd service here; run `{command}{flag}` as root, and name its socket in the mirror's [runtimes] fast_unpack"));
         return Vec::new();
     }
     let file = |path: &str, text: &str| TargetFile {
@@ -48,7 +64,7 @@ pub(crate) fn files(host: &HostRoot, report: &mut SetupReport) -> Vec<TargetFile
     let drop_in = format!(
         "[Unit]\nWants=darner-fast-unpack.service\n\n[Service]\nEnvironment=DARNER_RUNTIMES__FAST_UNPACK={SOCKET}\n"
     );
-    let mut files = vec![file(UNIT, UNIT_TEXT)];
+    let mut files = vec![file(UNIT, &unit)];
     files.extend(ROLES.map(|role| {
         file(
             &format!("/etc/systemd/system/darner@{role}.service.d/{DROP_IN}"),

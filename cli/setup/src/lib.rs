@@ -70,6 +70,6 @@ pub use platform::advice_for_node;
 pub use probe::{ProbeFailure, ProbeReport};
 pub use report::SetupReport;
 pub use runtimes::containerd::authorities::ContainerdAuthorities;
-pub use runtimes::containerd::pull_settings::ContainerdPullSettings;
+pub use runtimes::containerd::pull_settings::{ContainerdPullSettings, RunningContainerd};
 pub use runtimes::{FoundRuntime, RuntimeChoice, RuntimeFamily};
 pub use session::SetupRun;

@@ -23,6 +23,8 @@ pub struct SetupOptions {
     pub runtime_content: bool,
     /// Whether `darner fast-unpack` is to run beside that service.
     pub fast_unpack: bool,
+    /// Whether that process also unpacks for Docker.
+    pub fast_unpack_for_docker: bool,
     /// Where the mirror reads its registries; empty if it has not said so.
     pub upstreams: Vec<MirrorUpstream>,
 }

@@ -206,7 +206,11 @@ pub(crate) fn plan_setup(
         files.extend(service::drop_ins(view.host));
     }
     if options.fast_unpack {
-        files.extend(fast_unpack::files(view.host, report));
+        files.extend(fast_unpack::files(
+            view.host,
+            options.fast_unpack_for_docker,
+            report,
+        ));
     }
     plan.extend(service::plan(view, &files, report));
     Ok(plan)

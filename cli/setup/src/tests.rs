@@ -117,6 +117,7 @@ fn options(registries: &[&str]) -> SetupOptions {
         discard_unpacked_layers: false,
         runtime_content: true,
         fast_unpack: false,
+        fast_unpack_for_docker: false,
         ca: None,
     }
 }

@@ -1,10 +1,11 @@
-//! A client for the parts of containerd's gRPC API that unpacking needs, in the namespace of Kubernetes.
+//! A client for the parts of containerd's gRPC API that unpacking needs, in one namespace.
 
+mod leases;
 mod messages;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
@@ -22,17 +23,15 @@ use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use messages::{
-    CommitRequest, ContentInfo, ContentList, DeleteLeaseRequest, FilesystemList, Lease, LeaseList,
-    MountList, OneText, PrepareRequest, ReadResponse, RuntimeStatus, RuntimeStatusRequest,
-    WriteAction, WriteRequest,
+    CommitRequest, ContentInfo, ContentList, FilesystemList, MountList, OneText, PluginList,
+    PrepareRequest, ReadResponse, RuntimeStatus, RuntimeStatusRequest, StatusResponse,
+    UpdateRequest,
 };
+pub(crate) use writer::{ContentWriter, OpenedIngest};
 
 pub(crate) const SNAPSHOTTER: &str = "overlayfs";
 const CONTENT: &str = "containerd.services.content.v1.Content";
-const LEASES: &str = "containerd.services.leases.v1.Leases";
 const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
-/// Chunks that may be on their way into the content store.
-const MAX_UNCONFIRMED_WRITES: usize = 3;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes>>;
@@ -41,6 +40,7 @@ pub(crate) type Chunks = BoxStream<'static, Result<Bytes>>;
 #[derive(Debug, Clone)]
 pub(crate) struct ContainerdClient {
     channel: Channel,
+    namespace: &'static str,
     /// Protects what this client creates from containerd's garbage collection.
     lease: Option<AsciiMetadataValue>,
 }
@@ -53,17 +53,8 @@ pub(crate) struct ActiveSnapshot {
     pub(crate) lower: Vec<PathBuf>,
 }
 
-/// A blob on its way into the content store.
-#[derive(Debug)]
-pub(crate) struct ContentWriter {
-    requests: mpsc::Sender<WriteRequest>,
-    responses: Streaming<()>,
-    offset: u64,
-    unconfirmed: usize,
-}
-
 impl ContainerdClient {
-    pub(crate) async fn connect(socket: &Path) -> Result<Self> {
+    pub(crate) async fn connect(socket: &Path, namespace: &'static str) -> Result<Self> {
         let channel = Endpoint::from_shared(format!("unix:{}", socket.display()))?
             .connect()
             .await;
@@ -76,61 +67,36 @@ impl ContainerdClient {
         };
         Ok(Self {
             channel: channel.map_err(cause)?,
+            namespace,
             lease: None,
         })
     }
 
-    /// Returns a client that works under a new lease.
-    pub(crate) async fn create_lease(&self, id: String, lifetime: Duration) -> Result<Self> {
-        let end = humantime::format_rfc3339_seconds(SystemTime::now() + lifetime);
-        let labels = Labels::from([("containerd.io/gc.expire".to_owned(), end.to_string())]);
-        let lease = Some(id.parse()?);
-        () = self
-            .call(LEASES, "Create", Lease { id, labels })
-            .await
-            .map_err(failed)?;
-        Ok(Self {
-            lease,
-            ..self.clone()
-        })
+    /// The bytes that were written under this reference so far; `None` if there is no such ingest.
+    pub(crate) async fn ingest_offset(&self, reference: String) -> Result<Option<u64>> {
+        let found = self
+            .call(CONTENT, "Status", OneText { text: reference })
+            .await;
+        Ok(unless(Code::NotFound, found)?.map(|it: StatusResponse| it.status.offset))
     }
 
-    /// Deletes the chosen leases, and all that only they have kept.
-    pub(crate) async fn delete_leases(&self, is_chosen: impl Fn(&str) -> bool) -> Result<()> {
-        let all: LeaseList = self.call(LEASES, "List", ()).await.map_err(failed)?;
-        for Lease { id, .. } in all.leases.into_iter().filter(|lease| is_chosen(&lease.id)) {
-            unless::<()>(
-                Code::NotFound,
-                self.call(LEASES, "Delete", DeleteLeaseRequest { id, sync: true })
-                    .await,
-            )?;
-        }
-        Ok(())
-    }
-
-    pub(crate) async fn has_ingest(&self, reference: String) -> Result<bool> {
-        Ok(unless::<()>(
-            Code::NotFound,
-            self.call(CONTENT, "Status", OneText { text: reference })
-                .await,
-        )?
-        .is_some())
-    }
-
-    /// `None` if the content store lacks the blob.
-    pub(crate) async fn content_labels(&self, digest: Digest) -> Result<Option<Labels>> {
-        let found: Option<ContentList> = unless(
-            Code::NotFound,
-            self.call(
-                CONTENT,
-                "Info",
-                OneText {
-                    text: digest.to_string(),
-                },
-            )
-            .await,
-        )?;
-        Ok(found.and_then(|mut it| it.items.pop()).map(|it| it.labels))
+    pub(crate) async fn label_content(
+        &self,
+        digest: Digest,
+        key: &str,
+        value: String,
+    ) -> Result<()> {
+        let request = UpdateRequest {
+            info: ContentInfo {
+                digest: digest.to_string(),
+                size: 0,
+                labels: Labels::from([(key.to_owned(), value)]),
+            },
+            mask: OneText {
+                text: format!("labels.{key}"),
+            },
+        };
+        self.call(CONTENT, "Update", request).await.map_err(failed)
     }
 
     pub(crate) async fn list_content(&self, filter: String) -> Result<Vec<ContentInfo>> {
@@ -162,32 +128,6 @@ impl ContainerdClient {
             .boxed())
     }
 
-    /// Returns when containerd has created the file; `None` if it has the blob already.
-    pub(crate) async fn write_content(
-        &self,
-        reference: String,
-        digest: Digest,
-        size: u64,
-    ) -> Result<Option<ContentWriter>> {
-        let (requests, queue) = mpsc::channel(MAX_UNCONFIRMED_WRITES);
-        requests.try_send(WriteRequest {
-            reference,
-            total: size,
-            expected: digest.to_string(),
-            ..WriteRequest::default()
-        })?;
-        let responses = unless(
-            Code::AlreadyExists,
-            self.open(CONTENT, "Write", queue).await,
-        )?;
-        Ok(responses.map(|responses| ContentWriter {
-            requests,
-            responses,
-            offset: 0,
-            unconfirmed: 1,
-        }))
-    }
-
     pub(crate) async fn has_snapshot(&self, key: String) -> Result<bool> {
         let request = PrepareRequest {
             snapshotter: SNAPSHOTTER.to_owned(),
@@ -197,18 +137,18 @@ impl ContainerdClient {
         Ok(unless::<()>(Code::NotFound, self.call(SNAPSHOTS, "Stat", request).await)?.is_some())
     }
 
-    /// `None` if the snapshot `chain_id` exists already. It is then added to the lease.
+    /// `None` if the snapshot that `labels` name as the goal exists already.
     pub(crate) async fn prepare_snapshot(
         &self,
         key: String,
         parent: Option<Digest>,
-        chain_id: Option<Digest>,
+        labels: Labels,
     ) -> Result<Option<ActiveSnapshot>> {
         let request = PrepareRequest {
             snapshotter: SNAPSHOTTER.to_owned(),
             key,
             parent: parent.map(|it| it.to_string()).unwrap_or_default(),
-            labels: chain_id.map(snapshot_labels).unwrap_or_default(),
+            labels,
         };
         unless(
             Code::AlreadyExists,
@@ -218,18 +158,50 @@ impl ContainerdClient {
         .transpose()
     }
 
-    pub(crate) async fn commit_snapshot(&self, key: String, chain_id: Digest) -> Result<()> {
+    pub(crate) async fn commit_snapshot(
+        &self,
+        key: String,
+        chain_id: Digest,
+        labels: Labels,
+    ) -> Result<()> {
         let request = CommitRequest {
             snapshotter: SNAPSHOTTER.to_owned(),
             name: chain_id.to_string(),
             key,
-            labels: snapshot_labels(chain_id),
+            labels,
         };
         unless::<()>(
             Code::AlreadyExists,
             self.call(SNAPSHOTS, "Commit", request).await,
         )
         .map(drop)
+    }
+
+    pub(crate) async fn version(&self) -> Result<String> {
+        let found = self
+            .call("containerd.services.version.v1.Version", "Version", ())
+            .await;
+        found.map(|it: OneText| it.text).map_err(failed)
+    }
+
+    /// The directory of the overlayfs snapshotter.
+    pub(crate) async fn snapshotter_root(&self) -> Result<PathBuf> {
+        let text = format!("type==io.containerd.snapshotter.v1,id=={SNAPSHOTTER}");
+        let found: PluginList = self
+            .call(
+                "containerd.services.introspection.v1.Introspection",
+                "Plugins",
+                OneText { text },
+            )
+            .await
+            .map_err(failed)?;
+        let root = found
+            .plugins
+            .into_iter()
+            .find_map(|mut it| it.exports.remove("root"));
+        Ok(root
+            .with_context(|| format!("containerd has no snapshotter {SNAPSHOTTER}"))?
+            .into())
     }
 
     /// The running CRI plugin's config as JSON. From containerd 2.0 it lacks the settings for images.
@@ -286,7 +258,7 @@ impl ContainerdClient {
         let mut request = Request::new(ReceiverStream::new(requests));
         request.metadata_mut().insert(
             "containerd-namespace",
-            AsciiMetadataValue::from_static("k8s.io"),
+            AsciiMetadataValue::from_static(self.namespace),
         );
         if let Some(lease) = &self.lease {
             request
@@ -332,61 +304,11 @@ impl ActiveSnapshot {
     }
 }
 
-impl ContentWriter {
-    pub(crate) async fn write(&mut self, data: Bytes) -> Result<()> {
-        let request = WriteRequest {
-            action: WriteAction::Write.into(),
-            data,
-            ..WriteRequest::default()
-        };
-        self.send(request, MAX_UNCONFIRMED_WRITES)
-            .await
-            .map_err(failed)
-    }
-
-    /// containerd checks the size and the digest, and syncs the file.
-    pub(crate) async fn commit(mut self, labels: Labels) -> Result<()> {
-        let request = WriteRequest {
-            action: WriteAction::Commit.into(),
-            labels,
-            ..WriteRequest::default()
-        };
-        unless(Code::AlreadyExists, self.send(request, 0).await).map(drop)
-    }
-
-    async fn send(
-        &mut self,
-        mut request: WriteRequest,
-        max_unconfirmed: usize,
-    ) -> Result<(), Status> {
-        request.offset = self.offset;
-        self.offset += request.data.len() as u64;
-        self.unconfirmed += 1;
-        // If the call has ended, the responses say why.
-        let _ = self.requests.send(request).await;
-        while self.unconfirmed > max_unconfirmed {
-            self.responses
-                .message()
-                .await?
-                .ok_or_else(|| Status::internal("the write has ended early"))?;
-            self.unconfirmed -= 1;
-        }
-        Ok(())
-    }
-}
-
 fn only<T>(request: T) -> mpsc::Receiver<T> {
     let (sender, receiver) = mpsc::channel(1);
     // A new channel has room.
     let _ = sender.try_send(request);
     receiver
-}
-
-fn snapshot_labels(chain_id: Digest) -> Labels {
-    Labels::from([(
-        "containerd.io/snapshot.ref".to_owned(),
-        chain_id.to_string(),
-    )])
 }
 
 /// `None` for the one status that the caller expects.

@@ -2,6 +2,7 @@
 //! must be the one that containerd is waiting for.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::oci::{MAX_MANIFEST, Platform};
 use futures_util::TryStreamExt as _;
@@ -11,10 +12,15 @@ use crate::containerd::{ContainerdClient, Labels};
 
 /// overlayfs mounts no more.
 const MAX_LAYERS: usize = 500;
+/// containerd passes annotations with this prefix on to the snapshotter, as labels.
+const SNAPSHOT_LABELS: &str = "containerd.io/snapshot/";
+/// The overlayfs snapshotter ignores these.
+const ESTARGZ_LABELS: &str = "containerd.io/snapshot/stargz/";
 
 #[derive(Debug)]
 pub(crate) struct PulledImage {
     pub(crate) config: Digest,
+    pub(crate) config_bytes: Bytes,
     pub(crate) layers: Vec<ImageLayer>,
 }
 
@@ -27,8 +33,8 @@ pub(crate) struct ImageLayer {
     /// The name of its snapshot, and that of the layer below.
     pub(crate) chain_id: Digest,
     pub(crate) parent: Option<Digest>,
-    /// The labels that name the layer's registry in the content store; `None` if containerd discards layers.
-    pub(crate) content_labels: Option<Labels>,
+    /// The labels that name the layer's registry in the content store.
+    pub(crate) content_labels: Labels,
 }
 
 #[derive(Debug, Deserialize)]
@@ -60,11 +66,6 @@ struct RootfsJson {
 impl PulledImage {
     pub(crate) async fn find(containerd: &ContainerdClient, config: &[u8]) -> Result<Self> {
         let digest = Digest::sha256(config);
-        let is_pulling = containerd.has_ingest(format!("config-{digest}")).await?;
-        ensure!(
-            is_pulling,
-            "containerd is not pulling this image into the namespace k8s.io"
-        );
         // containerd labels a manifest with its children before it fetches them.
         let filter = format!("labels.\"containerd.io/gc.ref.content.config\"==\"{digest}\"");
         let [found] = &containerd.list_content(filter).await?[..] else {
@@ -101,7 +102,6 @@ impl PulledImage {
             manifest.layers.len() <= MAX_LAYERS,
             "the image has more than {MAX_LAYERS} layers"
         );
-        let keeps_layers = manifest_labels.contains_key("containerd.io/gc.ref.content.l.0");
         let mut labels = manifest_labels.clone();
         labels.retain(|key, _| key.starts_with("containerd.io/distribution.source."));
         let mut layers: Vec<ImageLayer> = Vec::new();
@@ -123,17 +123,39 @@ impl PulledImage {
                     Digest::sha256(format!("{parent} {diff_id}").as_bytes())
                 }),
                 parent,
-                content_labels: keeps_layers.then(|| labels.clone()),
+                content_labels: labels.clone(),
             });
         }
         Ok(Self {
             config: manifest.config.digest,
+            config_bytes: Bytes::copy_from_slice(config),
             layers,
         })
     }
 }
 
 impl ImageLayer {
+    /// The name under which containerd itself would write the layer into its content store.
+    pub(crate) fn ingest_reference(&self) -> String {
+        let name = self
+            .blob
+            .annotations
+            .as_ref()
+            .and_then(|it| it.get("org.opencontainers.image.ref.name"));
+        let name = name.map(|it| format!("{it}@")).unwrap_or_default();
+        format!("layer-{name}{}", self.blob.digest)
+    }
+
+    pub(crate) fn snapshot_labels(&self) -> Labels {
+        let mut labels = self.blob.annotations.clone().unwrap_or_default();
+        labels.retain(|key, _| key.starts_with(SNAPSHOT_LABELS));
+        labels.insert(
+            "containerd.io/snapshot.ref".to_owned(),
+            self.chain_id.to_string(),
+        );
+        labels
+    }
+
     /// Fails for a layer that containerd treats specially, such as an encrypted one.
     pub(crate) fn may_be_compressed(&self) -> Result<bool> {
         let BlobJson {
@@ -149,7 +171,7 @@ impl ImageLayer {
         let has_labels = annotations
             .iter()
             .flatten()
-            .any(|(key, _)| key.starts_with("containerd.io/snapshot"));
+            .any(|(key, _)| key.starts_with(SNAPSHOT_LABELS) && !key.starts_with(ESTARGZ_LABELS));
         ensure!(!has_labels, "the layer has annotations for a snapshotter");
         match media_type.as_str() {
             "application/vnd.oci.image.layer.v1.tar" => Ok(false),

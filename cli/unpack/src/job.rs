@@ -1,122 +1,91 @@
-//! Unpacks the missing layers of one image side by side, and commits them from the bottom up.
+//! Unpacks the missing layers of one image side by side.
 //!
 //! A snapshot needs its committed parent. So each layer is staged in a directory of one temporary snapshot, and renamed into
 //! its own snapshot when the layer below is committed.
 //!
-//! Everything is created under one of two leases, which expire even if this process never runs again. The *work* lease has the
-//! staged files and unfinished blobs. The *result* lease has the committed snapshots, until containerd has found them.
+//! Blobs and committed snapshots belong to the lease of containerd's pull, so they last exactly as long as if containerd had
+//! made them. The staged files belong to the job's *work* lease, which expires even if this process never runs again.
 
+mod commits;
+
+use std::collections::HashSet;
+use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
-use darner_service::fast_unpack::{HEARTBEAT, MAX_DURATION, UnpackEvent};
+use anyhow::{Context as _, Result, anyhow};
+use darner_proto::digest::Digest;
+use darner_service::fast_unpack::{MAX_DURATION, UnpackEvent, UnpackObstacle};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use tokio::sync::{mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::claims::{LayerClaim, LayerClaims};
-use crate::containerd::{ContainerdClient, SNAPSHOTTER};
+use crate::board::{Admission, JobBoard, JobId, MissingLayer};
+use crate::containerd::{ContainerdClient, Labels};
 use crate::image::{ImageLayer, PulledImage};
 use crate::node::SuitableNode;
-use crate::pipeline;
-use crate::transfer::{self, RequestedLayers};
-use crate::tree::LayerTree;
+use crate::obstacle::Classify as _;
+use crate::pipeline::{self, StagedLayer};
+use crate::transfer::{self, LayerTransfer, RequestedLayers};
 use crate::watchdog::JobProgress;
+use commits::{CommitQueue, PlannedLayer};
 
 const LEASE_LIFETIME: Duration = MAX_DURATION.saturating_add(Duration::from_secs(60));
-/// A layer usually takes three times its size when unpacked, and the compressed copy stays.
-const ROOM_FACTOR: u64 = 4;
-/// How long containerd gets to find the snapshots, and the threads to end.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the threads get to end, and to remove their files.
+const THREADS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a job looks for a snapshot that it waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a job asks which layers containerd is unpacking.
+const EXTRACTIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(crate) struct ImageJob<'a> {
+    pub(crate) id: JobId,
     /// Begins the names of all that the job creates in containerd.
     pub(crate) name: String,
     pub(crate) node: SuitableNode,
+    /// Has the lease of the pull.
+    pub(crate) pull: ContainerdClient,
     pub(crate) image: PulledImage,
-    pub(crate) claims: &'a LayerClaims,
+    pub(crate) board: &'a watch::Sender<JobBoard>,
     pub(crate) requested: &'a RequestedLayers,
     pub(crate) mirror: mpsc::Sender<UnpackEvent>,
     pub(crate) progress: Arc<JobProgress>,
     pub(crate) threads: TaskTracker,
+    /// The layers that containerd was last seen to unpack.
+    pub(crate) extractions: Mutex<HashSet<Digest>>,
+    /// Ends the job once it has committed the layers that are ready.
+    pub(crate) stop: CancellationToken,
 }
-
-type StagedLayer = oneshot::Receiver<Result<LayerTree>>;
 
 impl ImageJob<'_> {
     /// An error says why the remaining layers are left to containerd. The future may be dropped at any time.
     pub(crate) async fn run(&self) -> Result<()> {
-        let layers = self.missing_layers().await?;
-        if layers.is_empty() {
+        if !self.await_admission().await? {
             return Ok(());
         }
-        let size = layers
-            .iter()
-            .map(|layer| layer.blob.size)
-            .fold(0, u64::saturating_add);
-        self.node.check_room(size.saturating_mul(ROOM_FACTOR))?;
-        self.progress.update(|it| it.expected = size);
-        let work = self
-            .node
-            .containerd
-            .create_lease(self.key("work"), LEASE_LIFETIME)
-            .await?;
-        let staging = work
-            .prepare_snapshot(self.key("staging"), None, None)
-            .await?;
-        let staging = staging
-            .context("the staging snapshot exists already")?
-            .directory;
-
-        let (mut stages, mut commits) = (Vec::new(), Vec::new());
-        for layer in layers {
-            let ((sender, staged), claim) = (oneshot::channel(), self.claims.claim(layer.chain_id));
-            if let LayerClaim::Own(_) = claim {
-                stages.push(
-                    self.stage(layer, &work, &staging)
-                        .map(|tree| drop(sender.send(tree)))
-                        .boxed(),
-                );
-            }
-            commits.push((layer, claim, staged));
+        // Another job may have committed a layer and released its claim in the meantime.
+        let (layers, refusal) = self.missing_layers().await?;
+        if let Some(base) = layers.first().and_then(|it| it.parent) {
+            self.pull.keep_snapshot(base).await?;
         }
-        let mut stages = stream::iter(stages).buffer_unordered(concurrent_layers());
-        let mut committing = self.commit_in_order(commits).boxed();
-        loop {
-            tokio::select! {
-                Some(()) = stages.next() => {}
-                result = &mut committing => return result,
-            }
+        tokio::select! {
+            unpacked = self.unpack(layers, refusal.is_ok()) => unpacked.and(refusal),
+            failed = self.watch_containerd() => failed,
         }
     }
 
-    /// Removes all but the committed snapshots that containerd has taken over.
+    /// Removes the staged files. Follows [`Self::run`].
     pub(crate) async fn clean_up(&self) -> Result<()> {
-        let containerd = &self.node.containerd;
         self.threads.close();
-        let _ = timeout(HANDOVER_TIMEOUT, self.threads.wait()).await;
-        containerd
+        let _ = timeout(THREADS_TIMEOUT, self.threads.wait()).await;
+        self.node
+            .containerd
             .delete_leases(|id| id == self.key("work"))
-            .await?;
-        let label = format!("containerd.io/gc.ref.snapshot.{SNAPSHOTTER}");
-        let taken_over = async {
-            while let Ok(labels) = containerd.content_labels(self.image.config).await
-                && !labels.is_some_and(|it| it.contains_key(&label))
-            {
-                sleep(HEARTBEAT).await;
-            }
-        };
-        // Also if the mirror has left, since the pull may go on without it.
-        if self.progress.counts().committed_layers > 0 {
-            let _ = timeout(HANDOVER_TIMEOUT, taken_over).await;
-        }
-        containerd
-            .delete_leases(|id| id == self.key("result"))
             .await
     }
 
@@ -124,7 +93,51 @@ impl ImageJob<'_> {
         format!("{}-{part}", self.name)
     }
 
-    async fn missing_layers(&self) -> Result<&[ImageLayer]> {
+    /// Returns whether any layer is missing.
+    async fn await_admission(&self) -> Result<bool> {
+        loop {
+            let (layers, refusal) = self.missing_layers().await?;
+            if layers.is_empty() {
+                return refusal.map(|()| false);
+            }
+            let layers = Vec::from_iter(layers.iter().map(|it| MissingLayer {
+                chain_id: it.chain_id,
+                size: it.blob.size,
+            }));
+            // containerd would need at least this. What the layers take when unpacked shows only as they arrive.
+            self.node
+                .check_room(layers.iter().map(|it| it.size).fold(0, u64::saturating_add))?;
+            let extractions = self
+                .node
+                .containerd
+                .extractions(self.node.started_at)
+                .await?;
+            let (mut admission, slots) = (Admission::Wait, self.node.settings.download_slots);
+            self.board.send_modify(|board| {
+                admission = board.apply(Instant::now(), self.id, &layers, &extractions, slots)
+            });
+            *self.extractions.lock() = extractions;
+            match admission {
+                Admission::Start => return Ok(true),
+                Admission::Wait => sleep(POLL_INTERVAL).await,
+                Admission::NoPlace => {
+                    let busy = anyhow!(
+                        "other images were being unpacked, and containerd must keep a download slot free"
+                    );
+                    return Err(busy.classify(UnpackObstacle::Busy));
+                }
+                Admission::NothingToDo => {
+                    let shared =
+                        anyhow!("containerd is unpacking the same layers for another pull");
+                    return Err(shared.classify(UnpackObstacle::Shared));
+                }
+            }
+            self.progress.advance();
+        }
+    }
+
+    /// Those below the first that the manifest marks as unusual, and the error for that one.
+    async fn missing_layers(&self) -> Result<(&[ImageLayer], Result<()>)> {
         let mut layers = &self.image.layers[..];
         while let [lowest, above @ ..] = layers
             && self
@@ -133,120 +146,142 @@ impl ImageJob<'_> {
                 .has_snapshot(lowest.chain_id.to_string())
                 .await?
         {
+            self.board
+                .send_modify(|board| board.snapshot_exists(self.id, lowest.chain_id));
             layers = above;
         }
-        Ok(layers)
+        self.progress
+            .update(|it| it.missing_layers = Some(layers.len() as u64));
+        for (index, layer) in layers.iter().enumerate() {
+            if let Err(error) = layer.may_be_compressed() {
+                let error = error
+                    .context(self.describe(layer))
+                    .classify(UnpackObstacle::UnusualImage);
+                return Ok((&layers[..index], Err(error)));
+            }
+        }
+        Ok((layers, Ok(())))
+    }
+
+    fn describe(&self, layer: &ImageLayer) -> String {
+        format!("layer {} of {}", layer.number, self.image.layers.len())
+    }
+
+    /// Ends only with an error.
+    async fn watch_containerd(&self) -> Result<()> {
+        loop {
+            sleep(EXTRACTIONS_INTERVAL).await;
+            let extractions = self
+                .node
+                .containerd
+                .extractions(self.node.started_at)
+                .await?;
+            self.board
+                .send_modify(|board| board.containerd_unpacks(&extractions));
+            *self.extractions.lock() = extractions;
+        }
+    }
+
+    async fn unpack(&self, layers: &[ImageLayer], completes_image: bool) -> Result<()> {
+        let work = self
+            .node
+            .containerd
+            .create_lease(self.key("work"), LEASE_LIFETIME)
+            .await?;
+        let staging = work
+            .prepare_snapshot(self.key("staging"), None, Labels::new())
+            .await?;
+        let staging = staging
+            .context("the staging snapshot exists already")?
+            .directory;
+
+        let (mut stages, mut planned, mut is_useless) =
+            (Vec::new(), Vec::new(), CancellationToken::new());
+        for layer in layers {
+            let (sender, staged) = oneshot::channel();
+            // A failure cancels this token for its own layer and all above it.
+            is_useless = is_useless.child_token();
+            let is_own = self.board.borrow().has_claim(self.id, layer.chain_id);
+            let is_of_other_job = !is_own && self.board.borrow().is_claimed(layer.chain_id);
+            if is_own {
+                self.progress
+                    .update(|it| it.expected = it.expected.saturating_add(layer.blob.size));
+                stages.push(
+                    self.stage_while_claimed(layer, &staging, is_useless.clone(), sender)
+                        .boxed(),
+                );
+            }
+            planned.push(PlannedLayer {
+                layer,
+                is_of_other_job,
+                staged,
+            });
+        }
+        let stages = stream::iter(stages)
+            .buffer_unordered(concurrent_layers())
+            .count()
+            .boxed();
+        let staging = async {
+            self.stop.run_until_cancelled(stages).await;
+            pending().await
+        };
+        tokio::select! {
+            result = CommitQueue::new(self, &work).run(planned.into(), completes_image) => result,
+            never = staging => never,
+        }
+    }
+
+    async fn stage_while_claimed(
+        &self,
+        layer: &ImageLayer,
+        staging: &Path,
+        is_useless: CancellationToken,
+        result: oneshot::Sender<Result<StagedLayer>>,
+    ) {
+        tokio::select! {
+            biased;
+            () = self.until(|board| !board.has_claim(self.id, layer.chain_id)) => {}
+            staged = self.stage(layer, staging, &is_useless) => {
+                if staged.is_err() {
+                    is_useless.cancel();
+                }
+                drop(result.send(staged));
+            }
+        }
     }
 
     /// Returns when the tar has matched its diffID, and the content store has the compressed layer.
     async fn stage(
         &self,
         layer: &ImageLayer,
-        work: &ContainerdClient,
         staging: &Path,
-    ) -> Result<LayerTree> {
-        layer.may_be_compressed()?;
-        let (digest, size) = (layer.blob.digest, layer.blob.size);
-        // A mirror without room finds this file by the digest in its reference, and shares the layer from it.
-        let reference = self.key(format!("{}-{digest}", layer.number));
-        let mut store = match layer.content_labels {
-            Some(_) => work.write_content(reference, digest, size).await?,
-            None => None,
-        };
-        let source = match work.content_labels(digest).await? {
-            Some(_) => work.read_content(digest).await?,
-            None => self.requested.fetch(&self.mirror, digest).await?,
+        is_useless: &CancellationToken,
+    ) -> Result<StagedLayer> {
+        let transfer = LayerTransfer {
+            layer,
+            containerd: &self.pull,
+            requested: self.requested,
+            mirror: &self.mirror,
+            progress: &self.progress,
         };
         let (sender, compressed) = mpsc::channel(transfer::QUEUE);
-        let unpacking = pipeline::unpack(
-            layer,
-            compressed,
-            staging.join(layer.number.to_string()),
-            &self.threads,
-            &self.progress,
-        );
-        // A layer that cannot be unpacked here is still copied, so that containerd need not download it again.
-        let ((), tree) = tokio::try_join!(
-            transfer::copy(source, size, sender, store.as_mut(), &self.progress),
-            unpacking.map(Ok)
-        )?;
-        if let Some((store, mut labels)) = store.zip(layer.content_labels.clone()) {
-            if tree.is_ok() {
-                labels.insert(
-                    "containerd.io/uncompressed".to_owned(),
-                    layer.diff_id.to_string(),
-                );
-            }
-            let _commit = self.progress.begin_commit();
-            store.commit(labels).await?;
-        }
-        tree
+        let directory = staging.join(layer.number.to_string());
+        let unpacking =
+            pipeline::unpack(layer, compressed, directory, &self.threads, &self.progress);
+        let unpacking = is_useless.run_until_cancelled(unpacking).map(|staged| {
+            let staged = staged.unwrap_or_else(|| Err(anyhow!("a layer below has failed")));
+            anyhow::Ok(staged.inspect_err(|_| is_useless.cancel()))
+        });
+        // A layer that cannot be unpacked here is still downloaded, as containerd would have to do next.
+        let (writer, staged) = tokio::try_join!(transfer.run(sender), unpacking)?;
+        let stored = transfer.finish(writer, staged.is_ok()).await;
+        let staged = staged.classify(UnpackObstacle::UnusualImage)?;
+        stored.map(|()| staged)
     }
 
-    async fn commit_in_order(
-        &self,
-        layers: Vec<(&ImageLayer, LayerClaim, StagedLayer)>,
-    ) -> Result<()> {
-        let result = self
-            .node
-            .containerd
-            .create_lease(self.key("result"), LEASE_LIFETIME)
-            .await?;
-        for (layer, claim, staged) in layers {
-            let committed = match claim {
-                LayerClaim::Own(_claim) => self.commit(layer, staged, &result).await,
-                LayerClaim::OfOtherJob(released) => self.await_other_job(layer, released).await,
-            };
-            committed.with_context(|| {
-                format!("layer {} of {}", layer.number, self.image.layers.len())
-            })?;
-            self.progress.update(|it| it.committed_layers += 1);
-        }
-        Ok(())
-    }
-
-    async fn commit(
-        &self,
-        layer: &ImageLayer,
-        staged: StagedLayer,
-        result: &ContainerdClient,
-    ) -> Result<()> {
-        // Prepared before the files are ready, since that also keeps the parent from garbage collection.
-        let snapshot = result
-            .prepare_snapshot(self.key(layer.number), layer.parent, Some(layer.chain_id))
-            .await?;
-        let tree = staged.await??;
-        let Some(snapshot) = snapshot else {
-            return Ok(());
-        };
-        let (_commit, syncs) = (self.progress.begin_commit(), self.node.settings.syncs);
-        self.threads
-            .spawn_blocking(move || tree.install(&snapshot.directory, &snapshot.lower, syncs))
-            .await??;
-        // containerd forgets a snapshot before it deletes any file, so this proves that none is missing.
-        ensure!(
-            result.has_snapshot(self.key("staging")).await?,
-            "the staging snapshot was removed"
-        );
-        result
-            .commit_snapshot(self.key(layer.number), layer.chain_id)
-            .await
-    }
-
-    async fn await_other_job(&self, layer: &ImageLayer, released: CancellationToken) -> Result<()> {
-        // The other job's watchdog limits this wait.
-        while timeout(HEARTBEAT, released.cancelled()).await.is_err() {
-            self.progress.advance();
-        }
-        self.progress.update(|it| it.received += layer.blob.size);
-        ensure!(
-            self.node
-                .containerd
-                .has_snapshot(layer.chain_id.to_string())
-                .await?,
-            "another pull has begun to unpack it, and has stopped"
-        );
-        Ok(())
+    async fn until(&self, condition: impl Fn(&JobBoard) -> bool) {
+        // The board outlives its jobs.
+        let _ = self.board.subscribe().wait_for(condition).await;
     }
 }
 

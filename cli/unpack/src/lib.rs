@@ -11,31 +11,33 @@
 //! server    the mirror's connections
 //!  |--> node       whether this node's containerd is suitable
 //!  |--> watchdog   when to give up
-//!  '--> job        one image: leases, staging, and commits in order
+//!  '--> job        one image: leases, staging, syncing, and commits in order
 //!        |--> image      the layers, from the manifest and the config
-//!        |--> claims     layers that two jobs share
+//!        |--> board      which images run at once, and layers that several pulls share
 //!        |--> transfer   one compressed layer: from its source to the pipeline and the content store
 //!        '--> pipeline   three threads that inflate, hash and write
 //!              |--> archive   reads a tar
 //!              '--> tree      writes its entries as containerd does
 //! containerd   the client for its gRPC API
+//! obstacle     the kinds of errors, for metrics
 //! ```
 //!
-//! Each image holds one of containerd's download slots, and one slot must stay free. Four times an image's compressed size
-//! must fit on the disk, with 5 % to spare. eStargz, sparse files and paths through symbolic links are left to containerd.
-//! The process follows `discard_unpacked_layers` and `image_pull_with_sync_fs`. If it finds no config file of containerd,
-//! it syncs every layer and unpacks one image at a time. If it is killed or stuck, the pull goes on within three seconds.
+//! A job ends when less than 5 % of the disk is free. Sparse files and names with `..` are left to containerd. If the process is
+//! killed, the pull goes on at once with what was downloaded. If it is frozen, the layers that it was writing stay locked
+//! until it is killed.
 
 mod archive;
-mod claims;
+mod board;
 mod containerd;
 mod image;
 mod job;
 mod node;
+mod obstacle;
 mod pipeline;
 mod server;
 mod transfer;
 mod tree;
 mod watchdog;
 
+pub use board::MAX_PLACES;
 pub use server::{FastUnpackOptions, serve};

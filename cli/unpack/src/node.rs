@@ -1,19 +1,29 @@
 //! Finds the node's containerd, and checks that snapshots from this process would equal its own.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use darner_setup::{ContainerdPullSettings, HostRoot};
+use darner_service::fast_unpack::UnpackObstacle;
+use darner_service::thread_times::ThreadSampler;
+use darner_setup::{ContainerdPullSettings, HostRoot, RunningContainerd};
 use rustix::thread::{CapabilitySet, capabilities};
 use serde_json::Value;
+use tokio::net::UnixStream;
 
 use crate::FastUnpackOptions;
 use crate::containerd::{ContainerdClient, SNAPSHOTTER};
+use crate::obstacle::Classify as _;
 
 /// Those of k3s and RKE2, of k0s, and the usual one, which on their nodes would be Docker's.
-const SOCKETS: [&str; 3] = [
+const CRI_SOCKETS: [&str; 3] = [
     "/run/k3s/containerd/containerd.sock",
     "/run/k0s/containerd.sock",
+    "/run/containerd/containerd.sock",
+];
+/// dockerd starts a containerd of its own if the usual one is not running.
+const DOCKER_SOCKETS: [&str; 2] = [
+    "/run/docker/containerd/containerd.sock",
     "/run/containerd/containerd.sock",
 ];
 /// Without some of these, the kernel would drop a mode bit and report no error.
@@ -27,42 +37,86 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
 /// The part of the disk that stays free, so that containerd can take over before the staged files are gone.
 const RESERVE_PERCENT: u64 = 5;
 
+/// The program for which containerd pulls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PullClient {
+    Cri,
+    Docker,
+}
+
 #[derive(Debug)]
 pub(crate) struct SuitableNode {
     pub(crate) containerd: ContainerdClient,
     pub(crate) settings: ContainerdPullSettings,
-    snapshotter_root: PathBuf,
+    /// containerd creates its socket anew at each start.
+    pub(crate) started_at: SystemTime,
+    socket: PathBuf,
+    pub(crate) snapshotter_root: PathBuf,
+}
+
+impl PullClient {
+    pub(crate) fn namespace(self) -> &'static str {
+        match self {
+            Self::Cri => "k8s.io",
+            Self::Docker => "moby",
+        }
+    }
 }
 
 impl SuitableNode {
     /// Nothing is cached, since containerd may restart with other settings.
-    pub(crate) async fn check(options: &FastUnpackOptions) -> Result<Self> {
+    pub(crate) async fn check(options: &FastUnpackOptions, client: PullClient) -> Result<Self> {
         check_privileges()?;
-        let containerd = connect(options.containerd_socket.as_deref()).await?;
-        check_cri(&serde_json::from_str(&containerd.cri_config().await?)?)?;
-        let snapshotter_root = containerd.image_filesystem().await?;
-        let shown = snapshotter_root.display();
-        ensure!(
-            snapshotter_root
-                .extension()
-                .is_some_and(|it| it == SNAPSHOTTER),
-            "containerd's snapshotter in {shown} is not {SNAPSHOTTER}"
-        );
+        let (containerd, socket) = connect(options.containerd_socket.as_deref(), client).await?;
+        let snapshotter_root = match client {
+            PullClient::Cri => {
+                check_cri(&serde_json::from_str(&containerd.cri_config().await?)?)?;
+                let root = containerd.image_filesystem().await?;
+                ensure!(
+                    root.extension().is_some_and(|it| it == SNAPSHOTTER),
+                    "containerd's snapshotter in {} is not {SNAPSHOTTER}",
+                    root.display()
+                );
+                root
+            }
+            PullClient::Docker => containerd.snapshotter_root().await?,
+        };
         let visible = snapshotter_root.join("snapshots").metadata();
         visible.with_context(|| {
-            format!("cannot see {shown}; in the Helm chart, set mirror.containerd.root")
+            format!(
+                "cannot see {}; in the Helm chart, set mirror.containerd.root",
+                snapshotter_root.display()
+            )
         })?;
-        let settings = ContainerdPullSettings::read(
-            &HostRoot::new(options.root.clone()),
+        let running = RunningContainerd {
+            version: &containerd.version().await?,
+            socket: &socket,
+            snapshotter_root: &snapshotter_root,
+        };
+        let (host, config) = (
+            HostRoot::new(options.root.clone()),
             options.containerd_config.as_deref(),
         );
+        let (settings, limit) = match client {
+            PullClient::Cri => (
+                ContainerdPullSettings::of_cri(&host, config, running),
+                "containerd's max_concurrent_downloads",
+            ),
+            PullClient::Docker => (
+                ContainerdPullSettings::of_docker(&host, config, running)
+                    .map_err(anyhow::Error::msg)?,
+                "Docker's max-concurrent-downloads",
+            ),
+        };
         ensure!(
             settings.download_slots > 1,
-            "containerd's max_concurrent_downloads is 1, so other pulls would have to wait"
+            "{limit} is 1, so other pulls would have to wait"
         );
         Ok(Self {
             containerd,
             settings,
+            started_at: socket.metadata()?.modified()?,
+            socket,
             snapshotter_root,
         })
     }
@@ -72,28 +126,46 @@ impl SuitableNode {
         let usable = disk
             .f_bavail
             .saturating_sub(disk.f_blocks / 100 * RESERVE_PERCENT);
-        ensure!(
-            usable.saturating_mul(disk.f_frsize) > needed,
-            "containerd's disk has too little free space"
-        );
+        if usable.saturating_mul(disk.f_frsize) <= needed {
+            return Err(anyhow!("containerd's disk has too little free space")
+                .classify(UnpackObstacle::Disk));
+        }
         Ok(())
+    }
+
+    /// `None` if containerd's process is not visible, as in a pod.
+    pub(crate) async fn containerd_threads(&self) -> Option<ThreadSampler> {
+        let peer = UnixStream::connect(&self.socket)
+            .await
+            .ok()?
+            .peer_cred()
+            .ok()?;
+        peer.pid()
+            .filter(|id| *id > 0)
+            .map(ThreadSampler::of_process)
     }
 }
 
-async fn connect(named: Option<&Path>) -> Result<ContainerdClient> {
-    let mut connected = Err(anyhow!(
-        "containerd's socket is not in its usual place; in the Helm chart, set fastUnpack.containerdSocket"
-    ));
-    let usual = SOCKETS
-        .into_iter()
+async fn connect(named: Option<&Path>, client: PullClient) -> Result<(ContainerdClient, PathBuf)> {
+    let (usual, remedy): (&[&str], _) = match client {
+        PullClient::Cri => (
+            &CRI_SOCKETS,
+            "in the Helm chart, set fastUnpack.containerdSocket",
+        ),
+        PullClient::Docker => (&DOCKER_SOCKETS, "start Docker, or set --containerd-socket"),
+    };
+    let mut failure = anyhow!("containerd's socket is not in its usual place; {remedy}");
+    let usual = usual
+        .iter()
         .map(Path::new)
         .filter(|it| named.is_none() && it.exists());
     for socket in Vec::from_iter(usual.chain(named)) {
-        if connected.is_err() {
-            connected = ContainerdClient::connect(socket).await;
+        match ContainerdClient::connect(socket, client.namespace()).await {
+            Ok(containerd) => return Ok((containerd, socket.to_owned())),
+            Err(error) => failure = error,
         }
     }
-    connected
+    Err(failure)
 }
 
 fn check_privileges() -> Result<()> {

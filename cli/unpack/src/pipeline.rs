@@ -18,6 +18,28 @@ const CHUNK: usize = 256 << 10;
 /// Chunks between two stages. They even out runs of small files, and of data that inflates slowly.
 const QUEUE: usize = 16;
 
+/// A layer's files, which are removed when this is dropped, unless they have moved into their snapshot.
+#[derive(Debug)]
+pub(crate) struct StagedLayer {
+    pub(crate) tree: LayerTree,
+    _directory: StagingDirectory,
+}
+
+#[derive(Debug)]
+struct StagingDirectory {
+    path: PathBuf,
+    threads: TaskTracker,
+}
+
+impl Drop for StagingDirectory {
+    fn drop(&mut self) {
+        let path = std::mem::take(&mut self.path);
+        // What remains after an error goes with the staging snapshot.
+        self.threads
+            .spawn_blocking(move || std::fs::remove_dir_all(path));
+    }
+}
+
 /// Returns only if the whole tar has matched its diffID. The threads end soon after the future is dropped.
 pub(crate) async fn unpack(
     layer: &ImageLayer,
@@ -25,7 +47,7 @@ pub(crate) async fn unpack(
     directory: PathBuf,
     threads: &TaskTracker,
     progress: &Arc<JobProgress>,
-) -> Result<LayerTree> {
+) -> Result<StagedLayer> {
     let ((to_hasher, mut for_hasher), (to_writer, for_writer)) =
         (mpsc::channel::<Bytes>(QUEUE), mpsc::channel(QUEUE));
     let (mut hasher, may_be_compressed) = (layer.diff_id.hasher(), layer.may_be_compressed()?);
@@ -47,20 +69,27 @@ pub(crate) async fn unpack(
         }
         hasher.finish()
     });
+    let directory = StagingDirectory {
+        path: directory,
+        threads: threads.clone(),
+    };
     let writing = threads.spawn_blocking(move || {
         let mut tar = ChunkReader::new(for_writer);
-        let tree = LayerTree::extract(&mut tar, directory, position)?;
+        let tree = LayerTree::extract(&mut tar, directory.path.clone(), position)?;
         // The diffID also covers what follows the archive's end.
         io::copy(&mut tar, &mut io::sink())?;
-        anyhow::Ok(tree)
+        anyhow::Ok(StagedLayer {
+            tree,
+            _directory: directory,
+        })
     });
     inflating.await?.context("cannot decompress the layer")?;
-    let tree = writing.await??;
+    let staged = writing.await??;
     ensure!(
         hashing.await? == layer.diff_id,
         "the tar does not match its diffID"
     );
-    Ok(tree)
+    Ok(staged)
 }
 
 /// Like containerd, this goes by the first bytes, since media types often name the wrong compression.

@@ -7,32 +7,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow};
+use darner_proto::digest::Digest;
 use darner_proto::pulls::bounded_text;
 use darner_service::clock::now_ms;
 use darner_service::fast_unpack::{
-    HEARTBEAT, MAX_DURATION, SILENCE_TIMEOUT, UnpackEvent, UnpackRequest, receive, send,
+    HEARTBEAT, MAX_DURATION, SILENCE_TIMEOUT, UnpackEvent, UnpackObstacle, UnpackRequest, receive,
+    send,
 };
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::claims::LayerClaims;
+use crate::board::JobBoard;
+use crate::containerd::ContainerdClient;
 use crate::image::PulledImage;
 use crate::job::ImageJob;
-use crate::node::SuitableNode;
+use crate::node::{PullClient, SuitableNode};
+use crate::obstacle::{Classify as _, obstacle_of};
 use crate::transfer::RequestedLayers;
-use crate::watchdog::Watchdog;
+use crate::watchdog::{ProgressCounts, Watchdog};
 
 /// Begins the names of leases, snapshots and ingests.
 const NAME: &str = "darner-fast-unpack";
 const MAX_CONNECTIONS: usize = 64;
-/// A delayed config holds one of containerd's download slots, of which it has three by default.
-const MAX_JOBS: usize = 2;
 /// Ends before the mirror's own timeout, so that the mirror learns the cause.
 const CHECK_TIMEOUT: Duration = SILENCE_TIMEOUT.saturating_sub(HEARTBEAT);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,6 +49,8 @@ pub struct FastUnpackOptions {
     pub root: PathBuf,
     /// A job that gets less CPU time leaves its image to containerd.
     pub min_cores: f64,
+    /// Whether Docker's pulls are unpacked, beside those of the CRI.
+    pub docker: bool,
     pub log: fn(fmt::Arguments<'_>),
 }
 
@@ -55,10 +60,9 @@ struct UnpackServer {
     /// [`NAME`] with the time of the start.
     name: String,
     next_job: AtomicU64,
-    jobs: Semaphore,
+    clients: Vec<(PullClient, watch::Sender<JobBoard>)>,
     /// The names of the jobs that may still need their leases.
     lease_owners: Mutex<HashSet<String>>,
-    claims: LayerClaims,
     requested: RequestedLayers,
     shutdown: ProcessShutdown,
 }
@@ -72,15 +76,24 @@ pub async fn serve(
     options: FastUnpackOptions,
     shutdown: &ProcessShutdown,
 ) -> io::Result<()> {
+    let clients = [PullClient::Cri]
+        .into_iter()
+        .chain(options.docker.then_some(PullClient::Docker));
     let server = Arc::new(UnpackServer {
         options,
         name: format!("{NAME}-{}", now_ms()),
         next_job: AtomicU64::new(1),
-        jobs: Semaphore::new(MAX_JOBS),
+        clients: clients.map(|it| (it, watch::Sender::default())).collect(),
         lease_owners: Mutex::default(),
-        claims: LayerClaims::default(),
         requested: RequestedLayers::new(shutdown.clone()),
         shutdown: shutdown.clone(),
+    });
+    let starting = server.clone();
+    shutdown.spawn(async move {
+        // The staged files of a killed process take room that containerd needs now. The mirror's checks try again.
+        let _ = starting
+            .remove_leftovers(starting.check_nodes().await.0)
+            .await;
     });
     let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
@@ -100,68 +113,129 @@ pub async fn serve(
 impl UnpackServer {
     async fn answer(&self, mut mirror: UnixStream) -> Result<()> {
         match receive(&mut mirror).await? {
-            UnpackRequest::Layer { id } => self.requested.deliver(id, mirror),
+            UnpackRequest::Layer { id, offset } => self.requested.deliver(id, offset, mirror),
             UnpackRequest::Image { config } => self.unpack(mirror, config.as_bytes()).await?,
+            UnpackRequest::Ping => {
+                send(&mut mirror, &done(ProgressCounts::default(), None)).await?
+            }
             UnpackRequest::Check => {
-                let node = in_time(SuitableNode::check(&self.options)).await;
-                send(&mut mirror, &done(0, node.as_ref().err())).await?;
-                if let Ok(node) = node {
-                    // Leases are left over if this process was killed, or containerd restarted during a job.
-                    let is_left_over = |id: &str| {
-                        id.rsplit_once('-').is_some_and(|(job, _)| {
-                            job.starts_with(NAME) && !self.lease_owners.lock().contains(job)
-                        })
-                    };
-                    timeout(CLEANUP_TIMEOUT, node.containerd.delete_leases(is_left_over)).await??;
-                }
+                let (nodes, error) = self.check_nodes().await;
+                send(
+                    &mut mirror,
+                    &done(ProgressCounts::default(), error.as_ref()),
+                )
+                .await?;
+                self.remove_leftovers(nodes).await?;
             }
         }
         Ok(())
     }
 
-    async fn unpack(&self, mut mirror: UnixStream, config: &[u8]) -> Result<()> {
-        let admitted = async {
-            const BUSY: &str =
-                "other images were being unpacked, and containerd must keep a download slot free";
-            let node = SuitableNode::check(&self.options).await?;
-            let image = PulledImage::find(&node.containerd, config).await?;
-            let permit = self.jobs.try_acquire().map_err(|_| anyhow!(BUSY))?;
-            ensure!(
-                MAX_JOBS - self.jobs.available_permits() < node.settings.download_slots,
-                BUSY
+    /// The error is set if the node suits no client.
+    async fn check_nodes(&self) -> (Vec<SuitableNode>, Option<anyhow::Error>) {
+        let checks = self
+            .clients
+            .iter()
+            .map(|(client, _)| in_time(SuitableNode::check(&self.options, *client)));
+        let (mut nodes, mut errors) = (Vec::new(), Vec::new());
+        for checked in join_all(checks).await {
+            match checked {
+                Ok(node) => nodes.push(node),
+                Err(error) => errors.push(error),
+            }
+        }
+        let error = nodes.is_empty().then(|| combined(errors));
+        (nodes, error)
+    }
+
+    /// Leases are left over if this process was killed, or containerd restarted during a job.
+    async fn remove_leftovers(&self, nodes: Vec<SuitableNode>) -> Result<()> {
+        let is_left_over = |id: &str| {
+            id.rsplit_once('-').is_some_and(|(job, _)| {
+                job.starts_with(NAME) && !self.lease_owners.lock().contains(job)
+            })
+        };
+        for node in nodes {
+            timeout(CLEANUP_TIMEOUT, node.containerd.delete_leases(is_left_over)).await??;
+        }
+        Ok(())
+    }
+
+    /// Finds the pull that is waiting for this config. Returns its node, a client with its lease, and its board.
+    async fn find_pull(
+        &self,
+        config: Digest,
+    ) -> Result<(SuitableNode, ContainerdClient, &watch::Sender<JobBoard>)> {
+        let (reference, mut errors) = (format!("config-{config}"), Vec::new());
+        for (client, board) in &self.clients {
+            let node = match SuitableNode::check(&self.options, *client).await {
+                Ok(node) => node,
+                Err(error) => {
+                    errors.push(error.classify(UnpackObstacle::UnsuitableNode));
+                    continue;
+                }
+            };
+            if let Some(pull) = node.containerd.join_pull(&reference).await? {
+                return Ok((node, pull, board));
+            }
+            let error = anyhow!(
+                "containerd is not pulling this image into the namespace {}",
+                client.namespace()
             );
-            Ok((node, image, permit))
+            errors.push(error.classify(UnpackObstacle::OtherClient));
+        }
+        Err(combined(errors))
+    }
+
+    async fn unpack(&self, mut mirror: UnixStream, config: &[u8]) -> Result<()> {
+        let found = async {
+            let (node, pull, board) = self.find_pull(Digest::sha256(config)).await?;
+            let image = PulledImage::find(&node.containerd, config).await;
+            Ok((
+                node,
+                pull,
+                board,
+                image.classify(UnpackObstacle::UnusualImage)?,
+            ))
         };
-        let (node, image, permit) = match in_time(admitted).await {
-            Ok(admitted) => admitted,
-            Err(error) => return Ok(send(&mut mirror, &done(0, Some(&error))).await?),
+        let (node, pull, board, image) = match in_time(found).await {
+            Ok(found) => found,
+            Err(error) => {
+                return Ok(
+                    send(&mut mirror, &done(ProgressCounts::default(), Some(&error))).await?,
+                );
+            }
         };
-        let (sender, requests) = mpsc::channel(1);
+        let ((sender, requests), id) = (
+            mpsc::channel(1),
+            self.next_job.fetch_add(1, Ordering::Relaxed),
+        );
         let job = ImageJob {
-            name: format!(
-                "{}-{}",
-                self.name,
-                self.next_job.fetch_add(1, Ordering::Relaxed)
-            ),
+            id,
+            name: format!("{}-{id}", self.name),
             node,
+            pull,
             image,
-            claims: &self.claims,
+            board,
             requested: &self.requested,
             mirror: sender,
             progress: Arc::default(),
             threads: Default::default(),
+            extractions: Mutex::default(),
+            stop: Default::default(),
         };
         self.lease_owners.lock().insert(job.name.clone());
         let error = self.supervise(&job, requests, &mut mirror).await.err();
-        drop(permit);
-        let layers = job.progress.counts().committed_layers;
+        board.send_modify(|board| board.end(id));
+        let counts = job.progress.counts();
         // The mirror may have left.
-        let _ = send(&mut mirror, &done(layers, error.as_ref())).await;
+        let _ = send(&mut mirror, &done(counts, error.as_ref())).await;
         let rest =
             error.map(|error| format!("; the rest is left to containerd: {}", reason(&error)));
         (self.options.log)(format_args!(
-            "image {}: unpacked {layers} of {} layers{}",
+            "image {}: unpacked {} of {} layers{}",
             job.image.config,
+            counts.unpacked_layers(),
             job.image.layers.len(),
             rest.unwrap_or_default()
         ));
@@ -178,44 +252,82 @@ impl UnpackServer {
         mirror: &mut UnixStream,
     ) -> Result<()> {
         let mut running = timeout(MAX_DURATION, job.run()).boxed();
-        let (mut watchdog, mut threads) = (
-            Watchdog::new(self.options.min_cores),
+        let (mut watchdog, mut why_stopped) = (Watchdog::new(self.options.min_cores), None);
+        let (mut threads, mut containerd) = (
             ThreadSampler::default(),
+            job.node.containerd_threads().await,
         );
+        let mut sample = || {
+            (
+                threads.sample(),
+                containerd
+                    .as_mut()
+                    .map(ThreadSampler::sample)
+                    .unwrap_or_default(),
+            )
+        };
+        sample();
         let (mut heartbeat, mut sampled_at) = (interval(HEARTBEAT), Instant::now());
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        threads.sample();
         loop {
             let event = tokio::select! {
-                result = &mut running => return result.context("the image has taken too long")?,
-                () = self.shutdown.cancelled() => bail!("the process is stopping"),
+                result = &mut running => {
+                    let result = result.unwrap_or_else(|_| Err(anyhow!("the image has taken too long")));
+                    return result.map_err(|error| why_stopped.unwrap_or(error));
+                }
+                () = self.shutdown.cancelled() => return Err(anyhow!("the process is stopping").classify(UnpackObstacle::Unavailable)),
                 Some(request) = requests.recv() => request,
                 _ = heartbeat.tick() => {
-                    let counts = job.progress.counts();
+                    let (counts, (own, of_containerd)) = (job.progress.counts(), sample());
                     let elapsed = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
-                    watchdog.check(elapsed, counts, threads.sample())?;
-                    job.node.check_room(0)?;
-                    UnpackEvent::Progress { layers: counts.committed_layers }
+                    watchdog.check_progress(elapsed, counts)?;
+                    let cpu = watchdog.check_cpu(elapsed, counts, own, of_containerd);
+                    if let Err(error) = cpu.and(job.node.check_room(0)).and(check_place(job, counts)) {
+                        why_stopped.get_or_insert(error);
+                        job.stop.cancel();
+                    }
+                    UnpackEvent::Progress { layers: counts.unpacked_layers(), counts: counts.for_metrics() }
                 }
             };
-            ensure!(
-                send(mirror, &event).await.is_ok(),
-                "the pull was cancelled, or the mirror has stopped"
-            );
+            if send(mirror, &event).await.is_err() {
+                return Err(anyhow!("the pull was cancelled, or the mirror has stopped"));
+            }
         }
     }
 }
 
-async fn in_time<T>(check: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(CHECK_TIMEOUT, check)
-        .await
-        .map_err(|_| anyhow!("containerd does not respond"))?
+/// Reports the job's progress to the board, and fails if the job must give up its place.
+fn check_place(job: &ImageJob<'_>, counts: ProgressCounts) -> Result<()> {
+    if counts.received > counts.expected / 2 {
+        job.board.send_modify(|board| board.half_done(job.id));
+    }
+    if job.board.borrow().must_yield(Instant::now(), job.id) {
+        return Err(
+            anyhow!("a larger image has taken its download slot").classify(UnpackObstacle::Busy)
+        );
+    }
+    Ok(())
 }
 
-fn done(layers: u64, error: Option<&anyhow::Error>) -> UnpackEvent {
+async fn in_time<T>(check: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = || anyhow!("containerd does not respond").classify(UnpackObstacle::UnsuitableNode);
+    timeout(CHECK_TIMEOUT, check).await.map_err(|_| late())?
+}
+
+/// One error for all clients. It begins with Docker's, since a user has asked for that one.
+fn combined(errors: Vec<anyhow::Error>) -> anyhow::Error {
+    let mut texts = Vec::from_iter(errors.iter().rev().map(|error| format!("{error:#}")));
+    texts.dedup();
+    anyhow!(texts.join("; ")).classify(errors.last().map_or(UnpackObstacle::Other, obstacle_of))
+}
+
+fn done(counts: ProgressCounts, error: Option<&anyhow::Error>) -> UnpackEvent {
     UnpackEvent::Done {
-        layers,
+        layers: counts.unpacked_layers(),
+        counts: counts.for_metrics(),
         reason: error.map(reason),
+        // Without an error, containerd has unpacked the other layers for another pull.
+        obstacle: Some(error.map_or(UnpackObstacle::Shared, obstacle_of)),
     }
 }
 

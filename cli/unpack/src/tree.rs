@@ -94,9 +94,13 @@ impl LayerTree {
         Ok(tree)
     }
 
-    /// Replaces the empty directory of a new snapshot. `lower` has the layers below it, the nearest first.
-    pub(crate) fn install(self, target: &Path, lower: &[PathBuf], syncs: bool) -> Result<()> {
-        self.inherit(lower)?;
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Replaces the empty directory of a new snapshot, after [`Self::inherit`]. With `syncs`, that change survives a power
+    /// cut. The files themselves need a sync of their own.
+    pub(crate) fn install(&self, target: &Path, syncs: bool) -> Result<()> {
         let (own, wanted) = (fs::fstat(&self.root)?, fs::stat(target)?);
         ensure!(
             own.st_uid == wanted.st_uid,
@@ -106,7 +110,10 @@ impl LayerTree {
         fs::fchmod(&self.root, Mode::from_raw_mode(wanted.st_mode))?;
         fs::rename(&self.path, target).context("cannot move the files into their snapshot")?;
         if syncs {
-            fs::syncfs(&self.root)?;
+            // The third is the directory of all snapshots, in which containerd has just named this one.
+            for directory in target.ancestors().take(3) {
+                File::open(directory)?.sync_all()?;
+            }
         }
         Ok(())
     }

@@ -1,19 +1,27 @@
 //! Decides when a job gives up, because it is stuck or containerd would be faster. Pure.
 //!
-//! A job ends if nothing arrives for ten seconds, or if it gets fewer cores than the chart's `fastUnpack.minCores`. An
-//! image may take an hour, or less if its config is below 450 bytes.
+//! A job ends if it does nothing for ten seconds, unless it waits for a download or for the disk. It also ends if it gets
+//! fewer cores than the chart's `fastUnpack.minCores`, unless containerd lacks CPU time too. An image may take an hour, or less
+//! if its config is below 450 bytes.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow};
+use darner_service::fast_unpack::{LayerCounts, UnpackObstacle};
 use darner_service::thread_times::ThreadTimes;
 use parking_lot::Mutex;
 
+use crate::obstacle::Classify as _;
+
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// containerd's default for `image_pull_progress_timeout`.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Syncing a large layer to a network disk shows no progress, and would take containerd as long.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// A shorter lack of CPU time may be one other container's start.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(700);
+/// If containerd's threads get so many times the share of this process's, the node gives it priority.
+const PRIORITY_FACTOR: f64 = 8.0;
 
 /// What a job's tasks and threads report.
 #[derive(Debug, Default)]
@@ -23,14 +31,19 @@ pub(crate) struct JobProgress(Mutex<ProgressCounts>);
 pub(crate) struct ProgressCounts {
     steps: u64,
     running_commits: usize,
+    awaited_downloads: usize,
+    /// `None` until the job has looked at the node's snapshots.
+    pub(crate) missing_layers: Option<u64>,
     pub(crate) committed_layers: u64,
-    /// Compressed bytes.
+    pub(crate) layers_of_other_jobs: u64,
+    /// Compressed bytes of the job's own layers.
     pub(crate) expected: u64,
     pub(crate) received: u64,
 }
 
+/// Extends the time for which a job may show no progress, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct RunningCommit<'a>(&'a JobProgress);
+pub(crate) struct LongWait<'a>(&'a JobProgress, fn(&mut ProgressCounts) -> &mut usize);
 
 impl JobProgress {
     pub(crate) fn counts(&self) -> ProgressCounts {
@@ -45,25 +58,71 @@ impl JobProgress {
         self.update(|it| it.steps += 1);
     }
 
-    pub(crate) fn begin_commit(&self) -> RunningCommit<'_> {
-        self.update(|it| it.running_commits += 1);
-        RunningCommit(self)
+    pub(crate) fn begin_commit(&self) -> LongWait<'_> {
+        self.begin_wait(|it| &mut it.running_commits)
+    }
+
+    pub(crate) fn await_download(&self) -> LongWait<'_> {
+        self.begin_wait(|it| &mut it.awaited_downloads)
+    }
+
+    fn begin_wait(&self, count: fn(&mut ProgressCounts) -> &mut usize) -> LongWait<'_> {
+        self.update(|it| *count(it) += 1);
+        LongWait(self, count)
     }
 }
 
-impl Drop for RunningCommit<'_> {
+impl ProgressCounts {
+    /// By this job or another.
+    pub(crate) fn unpacked_layers(self) -> u64 {
+        self.committed_layers + self.layers_of_other_jobs
+    }
+
+    pub(crate) fn for_metrics(self) -> Option<LayerCounts> {
+        Some(LayerCounts {
+            unpacked: self.committed_layers,
+            left: self.missing_layers?.saturating_sub(self.unpacked_layers()),
+        })
+    }
+}
+
+impl Drop for LongWait<'_> {
     fn drop(&mut self) {
-        self.0.update(|it| it.running_commits -= 1);
+        self.0.update(|it| *(self.1)(it) -= 1);
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    /// With so many cores, a whole image takes as long as with containerd.
+    /// With so many cores, a whole image takes as long as with a containerd that has enough CPU time.
     min_cores: f64,
     last: ProgressCounts,
     stalled_for: Duration,
     starved_for: Duration,
+    own_share: CpuShare,
+    containerd_share: CpuShare,
+}
+
+/// The part of a core that a process's threads get while they are runnable, as a moving average.
+#[derive(Debug, Default)]
+struct CpuShare {
+    running: f64,
+    runnable: f64,
+}
+
+impl CpuShare {
+    const DECAY: f64 = 0.875;
+
+    /// Returns the share; a whole core if nothing is known.
+    fn add(&mut self, times: ThreadTimes) -> f64 {
+        self.running = self.running * Self::DECAY + times.running as f64;
+        self.runnable = self.runnable * Self::DECAY + (times.running + times.queued) as f64;
+        if self.runnable > 0.0 {
+            self.running / self.runnable
+        } else {
+            1.0
+        }
+    }
 }
 
 impl Watchdog {
@@ -75,11 +134,10 @@ impl Watchdog {
     }
 
     /// Judges the interval since the last call.
-    pub(crate) fn check(
+    pub(crate) fn check_progress(
         &mut self,
         interval: Duration,
         counts: ProgressCounts,
-        threads: ThreadTimes,
     ) -> Result<()> {
         let is_stalled = std::mem::replace(&mut self.last, counts) == counts;
         self.stalled_for = if is_stalled {
@@ -87,32 +145,62 @@ impl Watchdog {
         } else {
             Duration::ZERO
         };
-        let limit = if counts.running_commits > 0 {
-            COMMIT_TIMEOUT
-        } else {
-            STALL_TIMEOUT
+        let (limit, obstacle) = match (counts.awaited_downloads, counts.running_commits) {
+            (1.., _) => (DOWNLOAD_TIMEOUT, UnpackObstacle::Download),
+            (0, 1..) => (COMMIT_TIMEOUT, UnpackObstacle::Disk),
+            (0, 0) => (STALL_TIMEOUT, UnpackObstacle::Other),
         };
-        ensure!(
-            self.stalled_for < limit,
-            "nothing has arrived or been unpacked for {} s",
-            limit.as_secs()
-        );
+        if self.stalled_for >= limit {
+            return Err(anyhow!(
+                "nothing has arrived or been unpacked for {} s",
+                limit.as_secs()
+            )
+            .classify(obstacle));
+        }
+        Ok(())
+    }
 
-        // containerd would start again, so a job that is nearly done needs less to win.
-        let remaining = 1.0 - counts.received as f64 / counts.expected.max(1) as f64;
+    /// Judges the same interval. containerd is busy with the job's compressed layers, so its threads show what it would get.
+    /// Its times are zero if they cannot be read.
+    pub(crate) fn check_cpu(
+        &mut self,
+        interval: Duration,
+        counts: ProgressCounts,
+        own: ThreadTimes,
+        containerd: ThreadTimes,
+    ) -> Result<()> {
         let microseconds = interval.as_micros() as u64;
-        let cores = threads.running as f64 / microseconds as f64;
-        let is_starved = threads.is_starved(microseconds) && cores < self.min_cores * remaining;
+        let cores = own.running as f64 / microseconds as f64;
+        // containerd would unpack from the start, so a job that is nearly done needs less to win.
+        let remaining = 1.0 - counts.received as f64 / counts.expected.max(1) as f64;
+        let is_starved = own.is_starved(microseconds)
+            && cores < self.min_cores * remaining * self.speed_of_containerd(own, containerd);
         self.starved_for = if is_starved {
             self.starved_for + interval
         } else {
             Duration::ZERO
         };
-        ensure!(
-            self.starved_for < STARVATION_TIMEOUT,
-            "the process got only {cores:.2} CPU cores; raise its CPU request"
-        );
+        if self.starved_for >= STARVATION_TIMEOUT {
+            return Err(anyhow!(
+                "the process got only {cores:.2} CPU cores; raise its CPU request"
+            )
+            .classify(UnpackObstacle::Cpu));
+        }
         Ok(())
+    }
+
+    /// As a part of its speed on an idle node.
+    fn speed_of_containerd(&mut self, own: ThreadTimes, containerd: ThreadTimes) -> f64 {
+        let (own, share) = (
+            self.own_share.add(own),
+            self.containerd_share.add(containerd),
+        );
+        // Threads that run only briefly wait longer than they run, even if they have priority.
+        if share > own * PRIORITY_FACTOR {
+            1.0
+        } else {
+            share
+        }
     }
 }
 
@@ -120,17 +208,26 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    /// The second in which the job gives up, if it does within five minutes.
+    /// The second in which the job gives up, if it does within ten minutes.
     fn gives_up(running: u64, queued: u64, counts: impl Fn(u64) -> ProgressCounts) -> Option<u64> {
-        let mut watchdog = Watchdog::new(0.5);
-        (0..300).find(|&second| {
-            watchdog
-                .check(
-                    Duration::from_secs(1),
-                    counts(second),
-                    ThreadTimes { running, queued },
-                )
-                .is_err()
+        gives_up_beside(
+            ThreadTimes::default(),
+            ThreadTimes { running, queued },
+            counts,
+        )
+    }
+
+    fn gives_up_beside(
+        containerd: ThreadTimes,
+        own: ThreadTimes,
+        counts: impl Fn(u64) -> ProgressCounts,
+    ) -> Option<u64> {
+        let (mut watchdog, interval) = (Watchdog::new(0.5), Duration::from_secs(1));
+        (0..600).find(|&second| {
+            watchdog.check_progress(interval, counts(second)).is_err()
+                || watchdog
+                    .check_cpu(interval, counts(second), own, containerd)
+                    .is_err()
         })
     }
 
@@ -144,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_job_gives_up_and_a_commit_gets_longer() {
+    fn a_stalled_job_gives_up_and_a_commit_or_a_download_gets_longer() {
         let stalled = at_percent(10)(0);
         assert_eq!(gives_up(0, 0, |_| stalled), Some(10));
         assert_eq!(
@@ -154,6 +251,29 @@ mod tests {
             }),
             Some(180)
         );
+        assert_eq!(
+            gives_up(0, 0, |_| ProgressCounts {
+                awaited_downloads: 1,
+                ..stalled
+            }),
+            Some(300)
+        );
+    }
+
+    #[test]
+    fn a_starved_job_gives_up_only_if_containerd_would_be_faster() {
+        let times = |running, queued| ThreadTimes { running, queued };
+        for (containerd, own, expected) in [
+            (times(30_000, 400_000), times(150_000, 3_000_000), None),
+            (times(30_000, 10_000), times(150_000, 3_000_000), Some(0)),
+            (times(3_000, 60_000), times(15_000, 4_000_000), Some(0)),
+        ] {
+            assert_eq!(
+                gives_up_beside(containerd, own, at_percent(10)),
+                expected,
+                "{containerd:?}"
+            );
+        }
     }
 
     #[test]

@@ -296,6 +296,18 @@ impl Dockerd {
         Ok(())
     }
 
+    /// The socket of the containerd that the daemon has started.
+    pub fn containerd_socket(&self) -> PathBuf {
+        self.directory
+            .path()
+            .join("exec/containerd/containerd.sock")
+    }
+
+    /// That containerd's root, if it has the images.
+    pub fn containerd_root(&self) -> Option<&Path> {
+        self.blobs.as_ref()?.ancestors().nth(3)
+    }
+
     /// Debian's client, for this daemon.
     pub fn client(&self) -> Command {
         let mut command = Command::new("/usr/bin/docker");

@@ -19,9 +19,12 @@ use bytes::Bytes;
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_records::{PullRecorder, RecordedUnpack};
 use darner_proto::digest::Digest;
+use darner_proto::oci::Platform;
 use darner_proto::oci::media_type::DOCKER_CONFIG;
 use darner_proto::pulls::PullId;
-use darner_service::fast_unpack::{MAX_CONFIG, UnpackEvent, UnpackRequest, receive, send};
+use darner_service::fast_unpack::{
+    MAX_CONFIG, UnpackEvent, UnpackObstacle, UnpackRequest, receive, send,
+};
 use darner_service::health::ProcessHealth;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, TryFutureExt as _};
@@ -35,6 +38,11 @@ use tokio_util::task::AbortOnDropHandle;
 use tower::ServiceExt as _;
 
 const CONFIG_TYPES: [&str; 2] = ["application/vnd.oci.image.config.v1+json", DOCKER_CONFIG];
+/// How the media types of layers begin.
+const LAYER_TYPES: [&str; 2] = [
+    "application/vnd.oci.image.layer.",
+    "application/vnd.docker.image.rootfs.",
+];
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -78,21 +86,30 @@ async fn delay_config(
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
-    if asks_for_config(&request) {
-        front.serve_config(request.into_parts().0).await
-    } else {
-        next.run(request).await
+    if asks_for(&request, &CONFIG_TYPES) {
+        return front.serve_config(request.into_parts().0).await;
     }
+    let range = request.headers().get(header::RANGE);
+    let begins_layer = asks_for(&request, &LAYER_TYPES) && range.is_none_or(|it| it == "bytes=0-");
+    let response = next.run(request).await;
+    if begins_layer
+        && response.status().is_success()
+        && let Some(&pull) = response.extensions().get()
+    {
+        front.pulls.containerd_fetches_layer(pull);
+    }
+    response
 }
 
-fn asks_for_config(request: &Request<Body>) -> bool {
+/// containerd names a blob's media type in `Accept`.
+fn asks_for(request: &Request<Body>, media_types: &[&str]) -> bool {
     let accepted = request
         .headers()
         .get(header::ACCEPT)
         .map_or(&[][..], |it| it.as_bytes());
     request.method() == Method::GET
         && request.uri().path().rsplit('/').nth(1) == Some("blobs")
-        && CONFIG_TYPES
+        && media_types
             .iter()
             .any(|kind| accepted.starts_with(kind.as_bytes()))
 }
@@ -145,10 +162,19 @@ impl FastUnpackFront {
             .headers()
             .get(header::CONTENT_LENGTH)
             .and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
-        let is_config = response.status().is_success() && length.is_some_and(|it| it <= MAX_CONFIG);
+        let is_config = response.status().is_success();
         let Some(&pull) = response.extensions().get::<PullId>().filter(|_| is_config) else {
             return response;
         };
+        if length.is_none_or(|it| it > MAX_CONFIG) {
+            let mut record = self.pulls.begin_unpack(pull);
+            record.reason = format!(
+                "the image's config is larger than {} KiB, or has no stated size",
+                MAX_CONFIG >> 10
+            );
+            record.obstacle = UnpackObstacle::NoConfig;
+            return response;
+        }
         // Without the extensions, which hold a permit that the layers may need.
         let (mut head, body) = response.into_parts();
         head.extensions.clear();
@@ -162,9 +188,14 @@ impl FastUnpackFront {
     }
 
     async fn unpack(self: Arc<Self>, request: Parts, config: Bytes, pull: PullId) {
+        // Docker fetches these configs beside the image's own, in the same pull.
+        if Platform::of_config(&config).is_some_and(|it| it.is_attestation()) {
+            return;
+        }
         let mut record = self.pulls.begin_unpack(pull);
-        let result = self.follow(&request, &config, &mut record).await;
-        record.reason = result.err().map(|it| it.to_string()).unwrap_or_default();
+        if let Err(problem) = self.follow(&request, &config, &mut record).await {
+            (record.reason, record.obstacle) = (problem.to_string(), UnpackObstacle::Unavailable);
+        }
     }
 
     /// Sends the layers that the process asks for, until it is done.
@@ -183,14 +214,24 @@ impl FastUnpackFront {
         let mut transfers = Vec::new();
         loop {
             match receive(&mut connection).await? {
-                UnpackEvent::Fetch { id, digest } => {
-                    let transfer = self.clone().send_layer(request.clone(), id, digest);
+                UnpackEvent::Fetch { id, digest, offset } => {
+                    let transfer = self.clone().send_layer(request.clone(), id, digest, offset);
+                    transfers.retain(|it: &AbortOnDropHandle<_>| !it.is_finished());
                     transfers.push(AbortOnDropHandle::new(self.shutdown.spawn(transfer)));
                 }
-                UnpackEvent::Progress { layers } => record.layers = layers,
-                UnpackEvent::Done { layers, reason } => {
-                    record.layers = layers;
-                    return reason.map(UnpackProblem::Declined).map_or(Ok(()), Err);
+                UnpackEvent::Progress { layers, counts } => {
+                    (record.layers, record.counts) = (layers, counts)
+                }
+                UnpackEvent::Done {
+                    layers,
+                    counts,
+                    reason,
+                    obstacle,
+                } => {
+                    (record.layers, record.counts) = (layers, counts);
+                    record.reason = reason.unwrap_or_default();
+                    record.obstacle = obstacle.unwrap_or(UnpackObstacle::Other);
+                    return Ok(());
                 }
             }
         }
@@ -202,8 +243,12 @@ impl FastUnpackFront {
         mut request: Parts,
         id: u64,
         digest: Digest,
+        offset: u64,
     ) -> Option<()> {
-        let mut connection = self.connect(&UnpackRequest::Layer { id }).await.ok()?;
+        let mut connection = self
+            .connect(&UnpackRequest::Layer { id, offset })
+            .await
+            .ok()?;
         let (blobs, _) = request.uri.path().rsplit_once('/')?;
         let query = request
             .uri
@@ -214,8 +259,15 @@ impl FastUnpackFront {
         for name in [header::ACCEPT, header::ACCEPT_ENCODING, header::RANGE] {
             request.headers.remove(name);
         }
+        let mut expected = StatusCode::OK;
+        if offset > 0 {
+            request
+                .headers
+                .insert(header::RANGE, format!("bytes={offset}-").parse().ok()?);
+            expected = StatusCode::PARTIAL_CONTENT;
+        }
         let (head, body) = self.get(request).await.into_parts();
-        let mut chunks = (head.status == StatusCode::OK).then(|| body.into_data_stream())?;
+        let mut chunks = (head.status == expected).then(|| body.into_data_stream())?;
         while let Some(chunk) = chunks.next().await {
             connection.write_all(&chunk.ok()?).await.ok()?;
         }

@@ -1,8 +1,8 @@
 //! Says what this host's containerd could gain when it unpacks layers.
 
 use super::Finding;
-use crate::ContainerdPullSettings;
 use crate::host::{HostRoot, ProgramVersion};
+use crate::runtimes::containerd::pull_settings::allows_fast_unpack;
 
 const CHECK: &str = "unpacking";
 
@@ -13,9 +13,8 @@ pub(super) fn run_checks(host: &HostRoot) -> Vec<Finding> {
 
 /// A note if containerd's config file allows fast unpacking. `fix` says how to turn it on.
 pub fn suggest_fast_unpack(host: &HostRoot, fix: &str) -> Option<Finding> {
-    let settings = ContainerdPullSettings::read(host, None);
     let found = "would start pods of large images in about half the time with fast unpacking";
-    (settings.looks_suitable && settings.download_slots > 1).then(|| {
+    allows_fast_unpack(host).then(|| {
         Finding::note(CHECK, "containerd", found)
             .fix(format!("{fix}; see docs/how-to/fast-unpack.md"))
     })

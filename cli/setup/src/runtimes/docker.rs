@@ -24,10 +24,12 @@ use crate::plan::{Edit, FilePlan, HostView, PlanError, PlannedChange, RuntimePla
 use crate::runtimes::containerd::host_list::root_of;
 use host_files::HostFile;
 use settings::{DockerSettings, host_of};
+pub(crate) use unpacking::{download_slots, unpacking_obstacle};
 
 mod host_files;
 mod image_store;
 mod settings;
+mod unpacking;
 
 pub(crate) const FILE: &str = "/etc/docker/daemon.json";
 const HUB: &str = "docker.io";

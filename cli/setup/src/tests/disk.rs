@@ -118,3 +118,30 @@ async fn the_service_for_fast_unpacking_comes_and_goes_with_its_flag() {
         );
     }
 }
+
+#[tokio::test]
+async fn fast_unpacking_includes_docker_on_request_and_warns_of_its_classic_store() {
+    let sandbox = host(EXAMPLE, "/var/lib/containerd");
+    std::fs::create_dir_all(sandbox.path("/etc/docker")).unwrap();
+    for (for_docker, has_containerd_store) in [(false, false), (true, false), (true, true)] {
+        let settings =
+            format!(r#"{{"features": {{"containerd-snapshotter": {has_containerd_store}}}}}"#);
+        std::fs::write(sandbox.path("/etc/docker/daemon.json"), settings).unwrap();
+        let options = SetupOptions {
+            fast_unpack: true,
+            fast_unpack_for_docker: for_docker,
+            ..options(&[])
+        };
+        let report = sandbox.set_up(&options).await.unwrap().to_string();
+        let unit = std::fs::read_to_string(sandbox.path(crate::fast_unpack::UNIT)).unwrap();
+        assert_eq!(
+            unit.contains("ExecStart=darner fast-unpack --docker $OPTIONS"),
+            for_docker
+        );
+        assert_eq!(
+            report.contains("classic image store"),
+            for_docker && !has_containerd_store,
+            "{report}"
+        );
+    }
+}

@@ -5,16 +5,15 @@ use prost::{Enumeration, Message};
 
 use super::Labels;
 
-/// A message whose first field is a digest, a filter, a reference or a path.
+/// A message whose first field is a digest, a filter, a reference, a path or a version.
 #[derive(Message)]
 pub(super) struct OneText {
     #[prost(string, tag = "1")]
     pub(super) text: String,
 }
 
-/// Also the request that creates one.
 #[derive(Message)]
-pub(super) struct Lease {
+pub(super) struct CreateLeaseRequest {
     #[prost(string, tag = "1")]
     pub(super) id: String,
     #[prost(btree_map = "string, string", tag = "3")]
@@ -22,9 +21,49 @@ pub(super) struct Lease {
 }
 
 #[derive(Message)]
+pub(super) struct ListedLease {
+    #[prost(string, tag = "1")]
+    pub(super) id: String,
+    #[prost(message, required, tag = "2")]
+    pub(super) created_at: Timestamp,
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub(super) labels: Labels,
+}
+
+#[derive(Message)]
+pub(super) struct Timestamp {
+    #[prost(uint64, tag = "1")]
+    pub(super) seconds: u64,
+    #[prost(uint32, tag = "2")]
+    pub(super) nanoseconds: u32,
+}
+
+#[derive(Message)]
+pub(super) struct Resource {
+    #[prost(string, tag = "1")]
+    pub(super) id: String,
+    #[prost(string, tag = "2")]
+    pub(super) kind: String,
+}
+
+#[derive(Message)]
+pub(super) struct ResourceList {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) resources: Vec<Resource>,
+}
+
+#[derive(Message)]
+pub(super) struct AddResourceRequest {
+    #[prost(string, tag = "1")]
+    pub(super) lease: String,
+    #[prost(message, required, tag = "2")]
+    pub(super) resource: Resource,
+}
+
+#[derive(Message)]
 pub(super) struct LeaseList {
     #[prost(message, repeated, tag = "1")]
-    pub(super) leases: Vec<Lease>,
+    pub(super) leases: Vec<ListedLease>,
 }
 
 #[derive(Message)]
@@ -45,11 +84,44 @@ pub(crate) struct ContentInfo {
     pub(crate) labels: Labels,
 }
 
-/// The response to `List`, and with one item to `Info`.
 #[derive(Message)]
 pub(super) struct ContentList {
     #[prost(message, repeated, tag = "1")]
     pub(super) items: Vec<ContentInfo>,
+}
+
+#[derive(Message)]
+pub(super) struct UpdateRequest {
+    #[prost(message, required, tag = "1")]
+    pub(super) info: ContentInfo,
+    /// The name of the field that changes.
+    #[prost(message, required, tag = "2")]
+    pub(super) mask: OneText,
+}
+
+/// The response to `Write`, and the status of an ingest.
+#[derive(Message)]
+pub(super) struct WriteStatus {
+    #[prost(uint64, tag = "4")]
+    pub(super) offset: u64,
+}
+
+#[derive(Message)]
+pub(super) struct StatusResponse {
+    #[prost(message, required, tag = "1")]
+    pub(super) status: WriteStatus,
+}
+
+#[derive(Message)]
+pub(super) struct PluginList {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) plugins: Vec<Plugin>,
+}
+
+#[derive(Message)]
+pub(super) struct Plugin {
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub(super) exports: Labels,
 }
 
 #[derive(Message)]

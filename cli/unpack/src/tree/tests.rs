@@ -77,8 +77,8 @@ fn a_directory_without_an_entry_gets_the_mode_of_the_nearest_lower_layer() {
         LayerPosition::Upper,
     )
     .unwrap();
-    tree.install(&path("snapshot"), &[path("near"), path("far")], false)
-        .unwrap();
+    tree.inherit(&[path("near"), path("far")]).unwrap();
+    tree.install(&path("snapshot"), true).unwrap();
     let modes = ["a", "a/b", "a/b/c", "a/b/c/f"]
         .map(|name| path("snapshot").join(name).metadata().unwrap().mode() & 0o7777);
     assert_eq!(modes, [0o700, 0o1777, 0o755, 0o750]);

@@ -2,17 +2,22 @@
 
 mod archives;
 mod equality;
+mod histories;
 mod node;
+mod power_cut;
+mod side_by_side;
 
 use std::fs;
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use darner_e2e::clients::system::{Release, has_overlay};
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
-use darner_e2e::process::TestProcess;
+use darner_e2e::process::{self, TestProcess};
 use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::wait;
+use darner_e2e::{darner, wait};
 use darner_mock::{InjectedFault, InjectionRule, RegistryContent};
 use darner_proto::pulls::FastUnpack;
 use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, send};
@@ -20,7 +25,7 @@ use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 
-use node::{UnpackingNode, ctr, start_containerd};
+use node::{UnpackingNode, ctr, kill_containerd, start_containerd};
 
 /// A layer of [`slow_image`] then takes about a minute.
 const SLOW: Option<u64> = Some(400_000);
@@ -57,6 +62,14 @@ async fn check_served_once(node: &UnpackingNode, image: &TestImage) -> Result<()
         "containerd has fetched a layer too"
     );
     Ok(())
+}
+
+/// Waits until the registry has sent this part of the image.
+async fn wait_for_part(upstream: &TestUpstream, image: &TestImage, part: f64) -> Result<()> {
+    wait::until_true("a part of the image", || {
+        upstream.request_log().ratio(image) > part
+    })
+    .await
 }
 
 fn check(record: FastUnpack, layers: u64, reason: &str) -> Result<()> {
@@ -142,17 +155,18 @@ fn layers_that_containerd_has_are_not_fetched_again() {
                         .then_some(())
                 })
                 .await?;
-                node.wait_for_own("content active", 1).await?;
+                node.wait_for_ingests(1).await?;
                 upstream.throttle(None);
                 Ok(())
             })?;
-        check(first, 2, "").and(check(second, 2, ""))
+        check(first, 2, "").and(check(second, 2, ""))?;
+        node.check_counts(3 + 2 + 3, 0, "").await
     });
 }
 
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
-fn a_containerd_that_discards_layers_gets_no_compressed_copy() {
+fn a_containerd_that_discards_layers_has_a_compressed_copy_only_during_the_pull() {
     on_each_release("unpack_discard", async |scene, release| {
         let content = RegistryContent::default();
         let upstream = TestUpstream::serving(scene, &content).await?;
@@ -166,23 +180,13 @@ fn a_containerd_that_discards_layers_gets_no_compressed_copy() {
         let image = slow_image(&content, "a");
         upstream.throttle(SLOW);
         let (record, ()) = tokio::try_join!(node.pull(&image), async {
-            wait::until_true("the layer's request", || {
-                !upstream
-                    .request_log()
-                    .of_blob(&image.blobs[0].digest)
-                    .is_empty()
-            })
-            .await?;
-            ensure!(
-                !ctr(&node.containerd, "content active")
-                    .await?
-                    .contains("darner"),
-                "the layer is being copied"
-            );
+            node.wait_for_ingests(1).await?;
             upstream.throttle(None);
             Ok(())
         })?;
-        check(record, 1, "")
+        check(record, 1, "")?;
+        let copy = node.containerd.blob_file(&image.blobs[0]);
+        wait::until_true("the removal of the copy", || !copy.exists()).await
     });
 }
 
@@ -214,6 +218,12 @@ fn an_unsuitable_containerd_unpacks_itself_and_health_says_why() {
             let upstream = TestUpstream::start(scene).await?;
             let node = UnpackingNode::start(scene, &upstream, release, settings).await?;
             check(node.pull(&upstream.images.tiny).await?, 0, reason)?;
+            node.check_counts(
+                0,
+                upstream.images.tiny.own_layers()?.len().try_into()?,
+                "unsuitable_node",
+            )
+            .await?;
             node.wait_until_degraded(reason).await
         });
     }
@@ -233,27 +243,71 @@ fn a_pull_goes_on_when_the_process_is_stuck_killed_or_missing() {
             let slow = slow_image(&content, name);
             upstream.throttle(SLOW);
             let (record, ()) = tokio::try_join!(node.pull(&slow), async {
-                node.wait_for_own("content active", 1).await?;
-                node.unpacker
-                    .signal(signal)
-                    .map(|()| upstream.throttle(None))
+                node.wait_for_ingests(1).await?;
+                node.unpacker.signal(signal)?;
+                node.wait_until_degraded(reason).await?;
+                // A frozen process blocks only the layers that it was writing.
+                upstream.throttle(None);
+                check(node.pull(&image(&content, &[name])).await?, 0, reason)?;
+                ensure!(!passes_probe(&node).await?, "the probe passes");
+                match signal {
+                    Signal::STOP => node.unpacker.signal(Signal::KILL),
+                    _ => Ok(()),
+                }
             })?;
             check(record, 0, reason)?;
-            let counted = node.mirror.pulls().await?.items[0].bytes.total();
-            ensure!(counted == slow.bytes(), "the pull counts {counted} bytes");
-            node.wait_until_degraded(reason).await?;
-            check(node.pull(&image(&content, &[name])).await?, 0, reason)?;
+            let pulls = node.mirror.pulls().await?.items;
+            let counted = pulls
+                .iter()
+                .find(|it| it.digest == Some(slow.digest))
+                .map(|it| it.bytes.total());
+            ensure!(
+                counted == Some(slow.bytes()),
+                "the pull counts {counted:?} bytes"
+            );
             ensure!(
                 ctr(&node.containerd, "leases ls")
                     .await?
                     .contains("gc.expire"),
                 "no lease expires"
             );
-            match signal {
-                Signal::KILL => node.restart_unpacker(scene).await?,
-                _ => node.unpacker.signal(Signal::CONT)?,
-            }
+            node.restart_unpacker(scene).await?;
             node.wait_until_clean().await?;
+            ensure!(passes_probe(&node).await?, "the probe fails");
+        }
+        node.check_counts(0, 4, "unavailable").await
+    });
+}
+
+async fn passes_probe(node: &UnpackingNode) -> Result<bool> {
+    let mut probe = darner::command()?;
+    probe
+        .args(["fast-unpack", "--probe", "--socket"])
+        .arg(node::socket(&node.containerd));
+    Ok(process::finish(probe).await?.status.success())
+}
+
+#[test]
+#[ignore = "./test extended: needs root"]
+fn the_process_feeds_systemds_watchdog() {
+    scene::run("unpack_watchdog", async |scene| {
+        let sockets = tempfile::tempdir()?;
+        let systemd = UnixDatagram::bind(sockets.path().join("notify"))?;
+        systemd.set_nonblocking(true)?;
+        let mut command = darner::command()?;
+        command.env("NOTIFY_SOCKET", sockets.path().join("notify"));
+        command
+            .args(["fast-unpack", "--socket"])
+            .arg(sockets.path().join("socket"));
+        command
+            .arg("--containerd-socket")
+            .arg(sockets.path().join("missing"));
+        let _unpacker = TestProcess::start("fast-unpack", command, &scene.path("fast-unpack.log"))?;
+        for _ in 0..2 {
+            let mut message = [0; 100];
+            let length =
+                wait::until("a notification", async || systemd.recv(&mut message).ok()).await?;
+            ensure!(&message[..length] == b"WATCHDOG=1", "{message:?}");
         }
         Ok(())
     });
@@ -261,7 +315,7 @@ fn a_pull_goes_on_when_the_process_is_stuck_killed_or_missing() {
 
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
-fn a_download_slot_stays_free_and_cancelled_pulls_leave_nothing() {
+fn cancelled_pulls_leave_nothing_and_before_2_1_pulls_share_no_download_slots() {
     on_each_release("unpack_cancelled", async |scene, release| {
         let content = RegistryContent::default();
         let upstream = TestUpstream::serving(scene, &content).await?;
@@ -269,13 +323,18 @@ fn a_download_slot_stays_free_and_cancelled_pulls_leave_nothing() {
         let slow = ["a", "b"].map(|name| slow_image(&content, name));
         upstream.throttle(SLOW);
         let small = async {
-            node.wait_for_own("content active", 2).await?;
+            node.wait_for_ingests(2).await?;
             node.pull(&image(&content, &["small"])).await
+        };
+        let (layers, reason) = if has_shared_slots(release) {
+            (0, "download slot")
+        } else {
+            (1, "")
         };
         tokio::select! {
             ended = node.pull(&slow[0]) => bail!("{ended:?}"),
             ended = node.pull(&slow[1]) => bail!("{ended:?}"),
-            record = small => check(record?, 0, "download slot")?,
+            record = small => check(record?, layers, reason)?,
         }
         node.wait_until_clean().await?;
         upstream.throttle(None);
@@ -283,45 +342,122 @@ fn a_download_slot_stays_free_and_cancelled_pulls_leave_nothing() {
     });
 }
 
+/// Whether the release has containerd 2.1 or later.
+fn has_shared_slots(release: Release) -> bool {
+    release == Release::Forky
+}
+
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
-fn a_restart_of_containerd_leaves_nothing_and_a_stop_of_darner_loses_no_layer() {
+fn a_download_outlasts_a_crash_of_containerd_and_a_stop_of_darner() {
     on_each_release("unpack_restarts", async |scene, release| {
         let content = RegistryContent::default();
         let upstream = TestUpstream::serving(scene, &content).await?;
         let node = UnpackingNode::start(scene, &upstream, release, "").await?;
         let [cut, finished] = ["a", "b"].map(|name| slow_image(&content, name));
-        upstream.throttle(SLOW);
-        let mut pull = node.containerd.ctr()?;
-        pull.args([
-            "--namespace=k8s.io",
-            "images",
-            "pull",
-            "--hosts-dir=/etc/containerd/certs.d",
-            &cut.reference(NAME),
-        ]);
-        let pull = TestProcess::start("ctr", pull, &scene.path("ctr.log"))?;
-        node.wait_for_own("content active", 1).await?;
+        upstream.throttle(Some(8_000_000));
+        let (failed, killed) = tokio::join!(node.pull(&cut), async {
+            wait_for_part(&upstream, &cut, 0.5).await?;
+            kill_containerd(&node.containerd).await
+        });
+        ensure!(killed.is_ok() && failed.is_err(), "{killed:?}, {failed:?}");
         let node = node.restart_containerd().await?;
-        drop(pull);
+        check(node.pull(&cut).await?, 1, "")?;
+        let served = node
+            .mirror
+            .metrics()
+            .await?
+            .sum("darner_served_bytes_total", "");
+        ensure!(
+            served < cut.bytes() as f64 * 1.3,
+            "the mirror has sent {served} bytes"
+        );
+        let labels = ctr(
+            &node.containerd,
+            &format!("content ls digest=={}", cut.blobs[0].digest),
+        )
+        .await?;
+        ensure!(labels.contains("containerd.io/uncompressed="), "{labels}");
         node.wait_until_clean().await?;
 
         // containerd has no other source than the mirror.
+        upstream.throttle(SLOW);
         let reference = finished.reference(NAME);
         let stop = async {
-            wait::until_true("the layer's request", || {
-                !upstream
-                    .request_log()
-                    .of_blob(&finished.blobs[0].digest)
-                    .is_empty()
-            })
-            .await?;
+            wait_for_part(&upstream, &finished, 0.01).await?;
             node.mirror.signal(Signal::TERM)?;
             node.unpacker
                 .signal(Signal::TERM)
                 .map(|()| upstream.throttle(None))
         };
         tokio::try_join!(node.containerd.pull(&reference), stop).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn containerd_fetches_only_the_rest_of_a_layer_when_the_mirror_is_killed() {
+    on_each_release("unpack_mirror_killed", async |scene, release| {
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
+        node.containerd
+            .fall_back(NAME, &node.mirror.url("registry")?, &upstream.url())?;
+        let image = slow_image(&content, "a");
+        let reference = image.reference(NAME);
+        upstream.throttle(Some(5_000_000));
+        tokio::try_join!(node.containerd.pull(&reference), async {
+            wait_for_part(&upstream, &image, 0.7).await?;
+            node.mirror.signal(Signal::KILL)
+        })?;
+        let copies = upstream.request_log().ratio(&image);
+        ensure!(copies < 1.3, "{}", upstream.request_log().describe());
+        node.wait_until_clean().await
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_pause_of_the_registry_does_not_end_the_unpacking() {
+    on_each_release("unpack_pause", async |scene, release| {
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
+        let image = slow_image(&content, "a");
+        upstream.throttle(Some(10_000_000));
+        let (record, ()) = tokio::try_join!(node.pull(&image), async {
+            wait_for_part(&upstream, &image, 0.2).await?;
+            upstream.pause(Duration::from_secs(12));
+            Ok(())
+        })?;
+        check(record, 1, "")
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn the_record_says_why_a_pull_without_a_request_for_the_config_is_not_unpacked() {
+    on_each_release("unpack_no_config", async |scene, release| {
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
+        let image = image(&content, &["a", "b"]);
+        let (config, mut ingest) = (image.own_config()?, node.containerd.ctr()?);
+        let url = format!(
+            "{}/v2/{}/blobs/{}",
+            upstream.url(),
+            image.repository,
+            config.digest
+        );
+        fs::write(
+            scene.path("config"),
+            reqwest::get(url).await?.bytes().await?,
+        )?;
+        ingest.args(["--namespace=k8s.io", "content", "ingest", "config"]);
+        ingest.stdin(fs::File::open(scene.path("config"))?);
+        ensure!(ingest.status()?.success(), "the config is not stored");
+        check(node.pull(&image).await?, 0, "embedded in the manifest")?;
+        node.check_counts(0, 2, "no_config").await
     });
 }
 
@@ -338,11 +474,39 @@ fn a_layer_that_is_left_to_containerd_is_fetched_once() {
         ];
         let image = ImageMaker::new(&content, "test/app").push("1", &layers);
         check(node.pull(&image).await?, 1, "a name contains")?;
+        node.check_counts(1, 1, "unusual_image").await?;
         check_served_once(&node, &image).await
     });
 }
 
-/// Takes the mirror's part, and sends `layer` for every request. Returns the reason of the refusal.
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn containerd_continues_the_download_of_a_layer_above_a_refused_one() {
+    on_each_release("unpack_above", async |scene, release| {
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
+        let layers = [
+            GeneratedLayer::file("a/../b", 8 << 20),
+            GeneratedLayer::file("above", 16 << 20),
+        ];
+        let image = ImageMaker::new(&content, "test/app").push("1", &layers);
+        upstream.throttle(Some(6_000_000));
+        check(node.pull(&image).await?, 0, "a name contains")?;
+        let served = node
+            .mirror
+            .metrics()
+            .await?
+            .sum("darner_served_bytes_total", "");
+        ensure!(
+            served < image.bytes() as f64 * 1.2,
+            "the mirror has sent {served} bytes"
+        );
+        Ok(())
+    });
+}
+
+/// Takes the part of a mirror that ignores offsets, and sends `layer` for every request. Returns the reason of the refusal.
 async fn offer(node: &UnpackingNode, config: &str, layer: &[u8]) -> Result<String> {
     let connect = async |request| {
         let mut connection = UnixStream::connect(node::socket(&node.containerd)).await?;
@@ -355,7 +519,7 @@ async fn offer(node: &UnpackingNode, config: &str, layer: &[u8]) -> Result<Strin
     loop {
         match receive(&mut connection).await? {
             UnpackEvent::Fetch { id, .. } => {
-                connect(UnpackRequest::Layer { id })
+                connect(UnpackRequest::Layer { id, offset: 0 })
                     .await?
                     .write_all(layer)
                     .await?
@@ -372,14 +536,7 @@ fn neither_another_client_nor_a_lying_mirror_gets_a_snapshot_committed() {
     on_each_release("unpack_lies", async |scene, release| {
         let content = RegistryContent::default();
         let upstream = TestUpstream::serving(scene, &content).await?;
-        // So containerd itself checks no digest of a layer.
-        let node = UnpackingNode::start(
-            scene,
-            &upstream,
-            release,
-            "containerd.discard_unpacked_layers = true",
-        )
-        .await?;
+        let node = UnpackingNode::start(scene, &upstream, release, "").await?;
         let (image, (_, other)) = (
             image(&content, &["a"]),
             start_containerd(scene, "other", release, "").await?,
@@ -418,6 +575,9 @@ fn neither_another_client_nor_a_lying_mirror_gets_a_snapshot_committed() {
                 (&config, &flipped, "does not match its diffID"),
                 (&config, &layer[..1536], "has sent only"),
                 (&config, &layer.repeat(2), "is longer"),
+                (&config, &flipped[..1536], "has sent only"),
+                // Continues the wrong beginning.
+                (&config, &layer[..], "unexpected commit digest"),
             ] {
                 let reason = offer(&node, config, layer).await?;
                 ensure!(

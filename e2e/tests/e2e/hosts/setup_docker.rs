@@ -1,6 +1,7 @@
 //! `darner setup docker` preserves what Docker can pull and which certificates it trusts. Each version pulls from a
 //! Docker Hub with the right certificate and from a false one, before and after, with the mirror running and stopped.
 
+mod fast_unpack;
 mod in_pod;
 mod private_images;
 
@@ -14,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::docker::{Dockerd, HUB, ImageStore};
 use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::up_settings;
-use darner_e2e::darner::Darner;
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::data::image::TestImage;
 use darner_e2e::data::tree;
 use darner_e2e::registry::nginx::DockerHub;
@@ -80,8 +81,17 @@ fn names(scene: &Scene) -> Result<PathBuf> {
 
 impl DockerHost {
     async fn start(scene: &Scene, system: &System, store: ImageStore) -> Result<Self> {
+        Self::start_with(scene, system, store, |settings| settings).await
+    }
+
+    async fn start_with(
+        scene: &Scene,
+        system: &System,
+        store: ImageStore,
+        change: impl FnOnce(TestSettings) -> TestSettings,
+    ) -> Result<Self> {
         let upstream = TestUpstream::start(scene).await?;
-        let settings = up_settings(scene, &upstream)?
+        let settings = change(up_settings(scene, &upstream)?)
             .set("registry.default_upstream", "docker.io")
             .set("pods.listen", "127.0.0.1:0")
             .set("pods.networks", vec!["127.0.0.1/32"])

@@ -19,6 +19,7 @@ use darner_proto::name::Repository;
 use darner_proto::pulls::{
     FastUnpack, MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord, SourceBytes, WaitTimes,
 };
+use darner_service::fast_unpack::UnpackObstacle;
 
 use crate::NamedWaits;
 pub(crate) use layer::LayerRead;
@@ -122,10 +123,22 @@ impl PullGrouping {
         }
     }
 
-    pub(crate) fn end_unpack(&mut self, now: u64, pull: PullId, outcome: FastUnpack) {
+    /// `uncounted` is set if the number of layers that are left to containerd is unknown.
+    pub(crate) fn end_unpack(
+        &mut self,
+        now: u64,
+        pull: PullId,
+        outcome: FastUnpack,
+        uncounted: Option<UnpackObstacle>,
+    ) {
         if let Some(pull) = self.find(pull) {
-            pull.end_unpack(now, outcome);
+            pull.end_unpack(now, outcome, uncounted);
         }
+    }
+
+    /// Returns why the layer is left to containerd, unless it was counted already.
+    pub(crate) fn containerd_fetches_layer(&mut self, pull: PullId) -> Option<UnpackObstacle> {
+        self.find(pull)?.containerd_fetches_layer()
     }
 
     /// Forgets the oldest idle pull if there are too many, and returns it unless it had ended.

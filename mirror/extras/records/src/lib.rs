@@ -43,6 +43,7 @@ use request::OpenRequest;
 use starvation::CpuStarvation;
 use totals::NodeTotals;
 pub use unpack::RecordedUnpack;
+use unpack::UnpackMetrics;
 
 /// The name in the log filter.
 const LOG_TARGET: &str = "pull";
@@ -60,6 +61,7 @@ struct PullRecorderInner {
     listings: Mutex<HashMap<Digest, Arc<ManifestListing>>>,
     starvation: Arc<Mutex<CpuStarvation>>,
     metrics: PullMetrics,
+    unpack_metrics: UnpackMetrics,
     hasher: RandomState,
     epoch: Instant,
 }
@@ -116,6 +118,7 @@ impl PullRecorder {
             listings: Mutex::default(),
             starvation: Arc::default(),
             metrics: PullMetrics::new(metrics),
+            unpack_metrics: UnpackMetrics::new(metrics),
             hasher: RandomState::new(),
             epoch: Instant::now(),
         }))

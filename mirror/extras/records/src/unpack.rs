@@ -1,6 +1,14 @@
-//! Adds fast unpacking to the record of its pull.
+//! Adds fast unpacking to the record of its pull, and counts its layers.
+//!
+//! The process that unpacks reports how many layers it leaves to containerd. Where it cannot, containerd's own requests for
+//! layers are counted instead.
 
 use darner_proto::pulls::{FastUnpack, PullId, bounded_text};
+use darner_service::fast_unpack::{LayerCounts, UnpackObstacle};
+use darner_service::metrics::MetricsRegistry;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 
 use crate::PullRecorder;
 
@@ -11,7 +19,48 @@ pub struct RecordedUnpack {
     pull: PullId,
     began_at: u64,
     pub layers: u64,
+    pub counts: Option<LayerCounts>,
     pub reason: String,
+    pub obstacle: UnpackObstacle,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ObstacleLabel {
+    reason: &'static str,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct UnpackMetrics {
+    unpacked: Counter,
+    left: Family<ObstacleLabel, Counter>,
+}
+
+impl UnpackMetrics {
+    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
+        let new = Self::default();
+        metrics.register(|registry| {
+            registry.register(
+                "fast_unpack_layers",
+                "Layers that fast unpacking has unpacked",
+                new.unpacked.clone(),
+            );
+            registry.register(
+                "fast_unpack_left_layers",
+                "Layers that fast unpacking has left to containerd, by reason",
+                new.left.clone(),
+            );
+        });
+        new
+    }
+
+    fn leave(&self, layers: u64, obstacle: UnpackObstacle) {
+        if layers > 0 {
+            let reason = obstacle.as_str();
+            self.left
+                .get_or_create(&ObstacleLabel { reason })
+                .inc_by(layers);
+        }
+    }
 }
 
 impl PullRecorder {
@@ -23,13 +72,28 @@ impl PullRecorder {
             pull,
             began_at: self.now(),
             layers: 0,
+            counts: None,
             reason,
+            obstacle: UnpackObstacle::Cancelled,
+        }
+    }
+
+    /// Notes that containerd has begun to download a layer itself, on a node with fast unpacking.
+    pub fn containerd_fetches_layer(&self, pull: PullId) {
+        let uncounted = self.0.state.lock().grouping.containerd_fetches_layer(pull);
+        if let Some(obstacle) = uncounted {
+            self.0.unpack_metrics.leave(1, obstacle);
         }
     }
 }
 
 impl Drop for RecordedUnpack {
     fn drop(&mut self) {
+        let (metrics, counts) = (&self.recorder.0.unpack_metrics, self.counts);
+        metrics
+            .unpacked
+            .inc_by(counts.map_or(self.layers, |it| it.unpacked));
+        metrics.leave(counts.map_or(0, |it| it.left), self.obstacle);
         let mut state = self.recorder.0.state.lock();
         let now = self.recorder.now();
         let outcome = FastUnpack {
@@ -37,6 +101,9 @@ impl Drop for RecordedUnpack {
             duration_ms: (now - self.began_at) / 1000,
             reason: bounded_text(&self.reason),
         };
-        state.grouping.end_unpack(now, self.pull, outcome);
+        let uncounted = counts.is_none().then_some(self.obstacle);
+        state
+            .grouping
+            .end_unpack(now, self.pull, outcome, uncounted);
     }
 }

@@ -1,106 +1,151 @@
-//! The settings that fast unpacking must honour, and that containerd 2 does not report through its API.
+//! The settings that fast unpacking must honour, and that containerd does not report through its API.
 //!
-//! Which table applies depends on the release and on other settings. So the most cautious value in any table counts.
+//! containerd does not name its config file either, and a node may have the file of another containerd in the usual place. So
+//! a file counts as *confirmed* only if the user has named it, or if its root and socket are those of the running containerd.
+//! Any other file can only make the settings more cautious.
 
 use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::settings::ContainerdSettings;
+use super::CONFIG;
+use super::settings::{ContainerdSettings, DEFAULT_DOWNLOAD_SLOTS, DOWNLOAD_SLOTS};
 use crate::certs_dir::node_config;
-use crate::host::HostRoot;
+use crate::host::{HostRoot, ProgramVersion};
+use crate::runtimes::docker;
+
+const DEFAULT_ROOT: &str = "/var/lib/containerd";
+const DEFAULT_SOCKET: &str = "/run/containerd/containerd.sock";
+/// Lies beside the socket of a containerd that dockerd has started.
+const MANAGED_CONFIG: &str = "containerd.toml";
+/// Without a config file, one slot for fast unpacking and a free one are assumed.
+const UNKNOWN_DOWNLOAD_SLOTS: usize = 2;
+
+/// What containerd's API reports.
+#[derive(Debug, Clone, Copy)]
+pub struct RunningContainerd<'a> {
+    pub version: &'a str,
+    pub socket: &'a Path,
+    /// The directory of the overlayfs snapshotter.
+    pub snapshotter_root: &'a Path,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ContainerdPullSettings {
-    /// `max_concurrent_downloads` is at least this.
+    /// The downloads that may run at once, for all pulls together; `usize::MAX` if there is no such limit.
     pub download_slots: usize,
-    /// `image_pull_with_sync_fs`
+    /// Whether unpacked files may have to survive a power cut.
     pub syncs: bool,
-    /// Whether the files have the CRI, and neither SELinux nor another snapshotter. This is only for advice: the running
-    /// containerd reports these itself.
-    pub(crate) looks_suitable: bool,
 }
 
 impl ContainerdPullSettings {
-    const DEFAULT: Self = Self {
-        download_slots: 3,
-        syncs: false,
-        looks_suitable: true,
-    };
-    const UNKNOWN: Self = Self {
-        download_slots: 2,
-        syncs: true,
-        looks_suitable: false,
-    };
-
-    /// Without `config`, reads the file of k3s, RKE2 or containerd.
-    pub fn read(host: &HostRoot, config: Option<&Path>) -> Self {
-        let config = config.unwrap_or_else(|| node_config(host));
-        match ContainerdSettings::read_from(config, host, None, |path| Ok(host.read_text(path)?)) {
-            // A file without the CRI is that of another containerd, such as Docker's.
-            Ok(files) if host.exists(config) && !files.is_cri_disabled() => {
-                files.tables().fold(Self::DEFAULT, Self::with)
-            }
-            _ => Self::UNKNOWN,
+    /// For pulls through the CRI. Without `named`, reads the file of k3s, RKE2 or containerd.
+    pub fn of_cri(host: &HostRoot, named: Option<&Path>, running: RunningContainerd<'_>) -> Self {
+        // A file without the CRI is that of another containerd, such as Docker's.
+        let files = read(host, named.unwrap_or_else(|| node_config(host)))
+            .filter(|it| !it.is_cri_disabled());
+        let confirmed = files
+            .as_ref()
+            .filter(|it| named.is_some() || running.has(it));
+        let lowest = files.as_ref().map_or(UNKNOWN_DOWNLOAD_SLOTS, lowest_slots);
+        // Older releases limit each pull by itself. One slot still shows that the operator wants no parallel downloads.
+        let is_old = ProgramVersion::find(running.version).is_some_and(|it| !it.is_at_least(2, 1));
+        Self {
+            download_slots: match confirmed {
+                _ if lowest == 1 => 1,
+                _ if is_old => usize::MAX,
+                Some(files) => files.download_slots(),
+                None => lowest,
+            },
+            syncs: confirmed.is_none_or(asks_for_sync),
         }
     }
 
-    fn with(mut self, table: &Table) -> Self {
-        for (key, value) in table {
-            match (key.as_str(), value) {
-                ("max_concurrent_downloads", &Value::Integer(slots @ 1..)) => {
-                    self.download_slots = self.download_slots.min(slots as usize)
-                }
-                ("image_pull_with_sync_fs", Value::Boolean(true)) => self.syncs = true,
-                ("enable_selinux", Value::Boolean(true)) => self.looks_suitable = false,
-                ("snapshotter", Value::String(name)) => {
-                    self.looks_suitable &= ["", "overlayfs"].contains(&name.as_str())
-                }
-                (_, Value::Table(inner)) => self = self.with(inner),
-                _ => {}
-            }
-        }
-        self
+    /// For pulls by Docker.
+    ///
+    /// # Errors
+    /// Docker's settings rule out fast unpacking.
+    pub fn of_docker(
+        host: &HostRoot,
+        named: Option<&Path>,
+        running: RunningContainerd<'_>,
+    ) -> Result<Self, String> {
+        let confirmed = match named {
+            Some(config) => read(host, config),
+            None => [
+                &running.socket.with_file_name(MANAGED_CONFIG),
+                Path::new(CONFIG),
+            ]
+            .into_iter()
+            .filter_map(|config| read(host, config))
+            .find(|files| running.has(files)),
+        };
+        Ok(Self {
+            download_slots: docker::download_slots(host)?.unwrap_or(DEFAULT_DOWNLOAD_SLOTS),
+            syncs: confirmed.as_ref().is_none_or(asks_for_sync),
+        })
     }
+}
+
+impl RunningContainerd<'_> {
+    fn has(self, files: &ContainerdSettings) -> bool {
+        let is_same = |configured: &str, actual: &Path| {
+            let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+            resolved(configured.as_ref()) == resolved(actual)
+        };
+        let root = self.snapshotter_root.parent();
+        root.is_some_and(|it| is_same(files.root().unwrap_or(DEFAULT_ROOT), it))
+            && is_same(files.socket().unwrap_or(DEFAULT_SOCKET), self.socket)
+    }
+}
+
+/// Whether the files have the CRI, and neither SELinux, another snapshotter nor a single slot. This is only for advice: the
+/// running containerd decides.
+pub(crate) fn allows_fast_unpack(host: &HostRoot) -> bool {
+    read(host, node_config(host)).is_some_and(|files| {
+        let is_overlay = |name: &&Value| matches!(name.as_str(), None | Some("" | "overlayfs"));
+        !files.is_cri_disabled()
+            && !is_set(&files, "enable_selinux")
+            && values(&files, "snapshotter").iter().all(is_overlay)
+            && lowest_slots(&files) > 1
+    })
+}
+
+/// `None` if a file is invalid or missing. A pod sees only some of the node's directories, so an import may be missing there.
+fn read(host: &HostRoot, config: &Path) -> Option<ContainerdSettings> {
+    let is_complete = std::cell::Cell::new(true);
+    let files = ContainerdSettings::read_from(config, host, None, |path| {
+        let text = host.read_text(path)?;
+        is_complete.set(is_complete.get() && text.is_some());
+        Ok(text)
+    });
+    files.ok().filter(|_| is_complete.get())
+}
+
+/// The CRI has the first key, and the diff service the second.
+fn asks_for_sync(files: &ContainerdSettings) -> bool {
+    is_set(files, "image_pull_with_sync_fs") || is_set(files, "sync_fs")
+}
+
+fn lowest_slots(files: &ContainerdSettings) -> usize {
+    let slots = values(files, DOWNLOAD_SLOTS).into_iter();
+    let limits = slots.filter_map(|it| usize::try_from(it.as_integer()?).ok().filter(|it| *it > 0));
+    limits.fold(DEFAULT_DOWNLOAD_SLOTS, usize::min)
+}
+
+fn is_set(files: &ContainerdSettings, key: &str) -> bool {
+    values(files, key).contains(&&Value::Boolean(true))
+}
+
+/// Which table applies depends on the release and on other settings, so this searches all of them.
+fn values<'a>(files: &'a ContainerdSettings, key: &str) -> Vec<&'a Value> {
+    let (mut tables, mut found) = (Vec::<&Table>::from_iter(files.tables()), Vec::new());
+    while let Some(table) = tables.pop() {
+        found.extend(table.get(key));
+        tables.extend(table.values().filter_map(Value::as_table));
+    }
+    found
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_most_cautious_value_of_all_files_counts() {
-        let root = tempfile::tempdir().unwrap();
-        let read_with = |name: &str, text: &str| {
-            std::fs::write(root.path().join(name), text).unwrap();
-            let found = ContainerdPullSettings::read(
-                &HostRoot::new(root.path().into()),
-                Some("/config.toml".as_ref()),
-            );
-            (found.download_slots, found.syncs)
-        };
-        let images = "[plugins.'io.containerd.cri.v1.images']";
-        assert_eq!(
-            read_with(
-                "more.toml",
-                &format!("{images}\nmax_concurrent_downloads = 1\nimage_pull_with_sync_fs = true")
-            ),
-            (2, true)
-        );
-        assert_eq!(
-            read_with(
-                "config.toml",
-                &format!("{images}\nmax_concurrent_downloads = 10")
-            ),
-            (3, false)
-        );
-        assert_eq!(
-            read_with("config.toml", "imports = ['/m*.toml']"),
-            (1, true)
-        );
-        assert_eq!(
-            read_with("config.toml", "disabled_plugins = ['cri']"),
-            (2, true)
-        );
-    }
-}
+mod tests;

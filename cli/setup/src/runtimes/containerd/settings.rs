@@ -22,6 +22,11 @@ const BARE: &str = "cri";
 const CRI: &str = "io.containerd.grpc.v1.cri";
 /// The part of the CRI plugin that pulls images, in files of version 3 and later.
 const IMAGES: &str = "io.containerd.cri.v1.images";
+const TRANSFER: &str = "io.containerd.transfer.v1.local";
+/// Has the socket's path in files of version 4.
+const GRPC: &str = "io.containerd.server.v1.grpc";
+pub(super) const DOWNLOAD_SLOTS: &str = "max_concurrent_downloads";
+pub(super) const DEFAULT_DOWNLOAD_SLOTS: usize = 3;
 const OF_BARE: &edit::Path = &["plugins", BARE, "registry"];
 const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
 const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
@@ -334,26 +339,28 @@ impl ContainerdSettings {
     /// Whether containerd reads every directory of a list. Its transfer service does not. From 2.1 it pulls with that service,
     /// unless a setting needs the older code.
     pub(super) fn reads_lists(&self, version: Option<&ProgramVersion>) -> bool {
-        let pulls_itself = |rules: &MergeRules| {
-            let images = rules.section(&self.files);
-            let registry = section(&images, "registry");
-            let defaults = [
-                ("use_local_image_pull", Value::from(false)),
-                (DISCARD, false.into()),
-                ("disable_snapshot_annotations", true.into()),
-                ("image_pull_with_sync_fs", false.into()),
-                ("max_concurrent_downloads", 3.into()),
-            ];
-            *rules == MergeRules::Replace
-                || defaults
-                    .iter()
-                    .any(|(key, default)| images.get(*key).is_some_and(|it| it != default))
-                || ["configs", "auths"]
-                    .iter()
-                    .any(|key| !section(&registry, key).is_empty())
-        };
         version.is_some_and(|version| !version.is_at_least(2, 1))
-            || self.rules.iter().all(pulls_itself)
+            || self.rules.iter().all(|rules| self.pulls_itself(*rules))
+    }
+
+    /// Whether a setting makes the CRI pull with its own code instead of the transfer service.
+    fn pulls_itself(&self, rules: MergeRules) -> bool {
+        let images = rules.section(&self.files);
+        let registry = section(&images, "registry");
+        let defaults = [
+            ("use_local_image_pull", Value::from(false)),
+            (DISCARD, false.into()),
+            ("disable_snapshot_annotations", true.into()),
+            ("image_pull_with_sync_fs", false.into()),
+            (DOWNLOAD_SLOTS, 3.into()),
+        ];
+        rules == MergeRules::Replace
+            || defaults
+                .iter()
+                .any(|(key, default)| images.get(*key).is_some_and(|it| it != default))
+            || ["configs", "auths"]
+                .iter()
+                .any(|key| !section(&registry, key).is_empty())
     }
 
     /// The setting, if any, that keeps the CRI plugin from loading once there is a directory of
@@ -379,6 +386,52 @@ impl ContainerdSettings {
             .tables()
             .filter_map(|table| table.get("root")?.as_str());
         roots.filter(|root| !root.is_empty()).last()
+    }
+
+    /// The path of containerd's socket, if it is configured.
+    pub(super) fn socket(&self) -> Option<&str> {
+        let paths = self.tables().flat_map(|table| {
+            let plugin = table.get("plugins").and_then(|it| it.get(GRPC));
+            [table.get("grpc"), plugin]
+                .into_iter()
+                .filter_map(|it| it?.get("address")?.as_str())
+        });
+        paths.filter(|path| !path.is_empty()).last()
+    }
+
+    /// `max_concurrent_downloads` for the CRI's pulls in containerd 2.1 and later; `usize::MAX` if there is no limit.
+    pub(super) fn download_slots(&self) -> usize {
+        let slots_in = |section: &Table| {
+            let slots = section.get(DOWNLOAD_SLOTS)?.as_integer()?;
+            Some(
+                usize::try_from(slots)
+                    .ok()
+                    .filter(|it| *it > 0)
+                    .unwrap_or(usize::MAX),
+            )
+        };
+        let of_plugins = |names: &[&str]| {
+            let sections = self
+                .files
+                .iter()
+                .flat_map(|file| names.iter().map(|name| section(&file.plugins(), name)));
+            sections.filter_map(|it| slots_in(&it)).min()
+        };
+        let of_cri = of_plugins(&[BARE, CRI, IMAGES]).unwrap_or(DEFAULT_DOWNLOAD_SLOTS);
+        let of_transfer = of_plugins(&[TRANSFER]).unwrap_or(DEFAULT_DOWNLOAD_SLOTS);
+        // Releases differ in which keys of older formats they convert, so such a key may select the CRI's own code.
+        let has_old_keys = self.files.iter().any(|file| {
+            [BARE, CRI]
+                .iter()
+                .any(|it| file.plugins().contains_key(*it))
+        });
+        let rules = self.rules.iter().filter(|it| **it != MergeRules::Replace);
+        let slots = rules.map(|rules| match (self.pulls_itself(*rules), has_old_keys) {
+            (true, _) => of_cri,
+            (false, true) => of_cri.min(of_transfer),
+            (false, false) => of_transfer,
+        });
+        slots.min().unwrap_or(of_cri)
     }
 
     /// The configuration with `key` set in one of its files, and all other settings as before.
@@ -433,18 +486,19 @@ impl ContainerdSettings {
 /// A config file with only its tables, switches and numbers, and the texts that a mirror's pod reads. Any other text may be a
 /// credential. `None` if it is not TOML.
 pub(crate) fn redacted_config(text: &str) -> Option<String> {
-    fn redact(table: &mut Table) {
+    fn redact(name: &str, table: &mut Table) {
         table.retain(|key, value| match value {
             Value::Table(inner) => {
-                redact(inner);
+                redact(key, inner);
                 true
             }
             Value::Boolean(_) | Value::Integer(_) => true,
+            _ if matches!((name, key), ("", "root") | ("grpc" | GRPC, "address")) => true,
             _ => [edit::CONFIG_PATH, "imports", "snapshotter", "type"].contains(&key),
         });
     }
     let mut table = text.parse().ok()?;
-    redact(&mut table);
+    redact("", &mut table);
     Some(table.to_string())
 }
 

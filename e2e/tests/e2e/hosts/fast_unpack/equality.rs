@@ -71,7 +71,7 @@ fn describe(path: &Path, name: &Path, lines: &mut BTreeSet<String>) -> Result<()
 }
 
 /// A line for each file of each layer; `None` if the pull fails.
-async fn pull_and_describe(
+pub(super) async fn pull_and_describe(
     containerd: &Containerd,
     reference: &str,
 ) -> Result<Option<BTreeSet<String>>> {
@@ -138,6 +138,8 @@ fn random_images_are_unpacked_as_containerd_unpacks_them() {
                     &[dice.layer()?, dice.layer()?, dice.layer()?, dice.layer()?],
                 );
                 let reference = image.reference(NAME);
+                // A job that syncs completes all layers before it commits any.
+                node.pretend_syncing(seed % 4 < 2)?;
                 let (ours, theirs) = tokio::try_join!(
                     pull_and_describe(&node.containerd, &reference),
                     pull_and_describe(&plain, &reference)
@@ -167,7 +169,7 @@ fn random_images_are_unpacked_as_containerd_unpacks_them() {
     }
 }
 
-fn check_equal(ours: &BTreeSet<String>, theirs: &BTreeSet<String>) -> Result<()> {
+pub(super) fn check_equal(ours: &BTreeSet<String>, theirs: &BTreeSet<String>) -> Result<()> {
     ensure!(
         ours == theirs && !ours.is_empty(),
         "only with fast unpacking: {:#?}\nonly without: {:#?}",

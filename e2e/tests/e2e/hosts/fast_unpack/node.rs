@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
 use darner_e2e::clients::system::{Release, System};
 use darner_e2e::darner::{self, Darner};
@@ -13,12 +13,14 @@ use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::Scene;
 use darner_e2e::{cluster, wait};
 use darner_proto::pulls::FastUnpack;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::UnixStream;
 
 pub(super) struct UnpackingNode {
     pub(super) unpacker: TestProcess,
     pub(super) mirror: Darner,
     pub(super) containerd: Containerd,
-    host: ContainerdHost,
+    pub(super) host: ContainerdHost,
 }
 
 /// `cri` has further keys for the table of the CRI plugin.
@@ -49,7 +51,16 @@ pub(super) fn socket(containerd: &Containerd) -> PathBuf {
     containerd.socket().with_file_name("unpack")
 }
 
-async fn start_unpacker(
+/// Ends containerd as a crash does.
+pub(super) async fn kill_containerd(containerd: &Containerd) -> Result<()> {
+    let peer = UnixStream::connect(containerd.socket())
+        .await?
+        .peer_cred()?;
+    let process = peer.pid().and_then(Pid::from_raw).context("no process")?;
+    Ok(kill_process(process, Signal::KILL)?)
+}
+
+pub(super) async fn start_unpacker(
     scene: &Scene,
     name: &str,
     host: &ContainerdHost,
@@ -111,6 +122,18 @@ impl UnpackingNode {
         })
     }
 
+    /// Changes the config file, which only `darner fast-unpack` reads again.
+    pub(super) fn pretend_syncing(&self, syncs: bool) -> Result<()> {
+        let file = self.host.etc().join("config.toml");
+        let mut settings: toml::Table = fs::read_to_string(&file)?.parse()?;
+        let plugins = settings["plugins"].as_table_mut().context("no plugins")?;
+        plugins.extend(
+            format!("'io.containerd.service.v1.diff-service'.sync_fs = {syncs}")
+                .parse::<toml::Table>()?,
+        );
+        Ok(fs::write(file, settings.to_string())?)
+    }
+
     pub(super) async fn pull(&self, image: &TestImage) -> Result<FastUnpack> {
         self.containerd.pull(&image.reference(NAME)).await?;
         self.record(image).await
@@ -125,13 +148,12 @@ impl UnpackingNode {
             .context("no record of unpacking")
     }
 
-    /// Waits until so many lines of a list of `ctr` are of fast unpacking.
-    pub(super) async fn wait_for_own(&self, list: &str, count: usize) -> Result<()> {
+    async fn wait_for_lines(&self, list: &str, part: &str, count: usize) -> Result<()> {
         wait::until(&format!("{count} in `ctr {list}`"), async || {
             (ctr(&self.containerd, list)
                 .await
                 .ok()?
-                .matches("darner-fast-unpack")
+                .matches(part)
                 .count()
                 == count)
                 .then_some(())
@@ -139,10 +161,31 @@ impl UnpackingNode {
         .await
     }
 
+    /// Waits until so many layers are being downloaded, by either program.
+    pub(super) async fn wait_for_ingests(&self, count: usize) -> Result<()> {
+        self.wait_for_lines("content active", "layer-sha256", count)
+            .await
+    }
+
     pub(super) async fn wait_until_clean(&self) -> Result<()> {
-        for list in ["leases ls", "snapshots ls", "content active"] {
-            self.wait_for_own(list, 0).await?;
+        for list in ["leases ls", "snapshots ls"] {
+            self.wait_for_lines(list, "darner-fast-unpack", 0).await?;
         }
+        self.wait_for_ingests(0).await
+    }
+
+    /// Checks the layers that the mirror has counted as unpacked, and as left to containerd for `reason`.
+    pub(super) async fn check_counts(&self, unpacked: u32, left: u32, reason: &str) -> Result<()> {
+        let metrics = self.mirror.metrics().await?;
+        let counts = [
+            metrics.require("darner_fast_unpack_layers_total")?,
+            metrics.sum("darner_fast_unpack_left_layers_total", ""),
+            metrics.sum("darner_fast_unpack_left_layers_total", reason),
+        ];
+        ensure!(
+            counts == [unpacked, left, left].map(f64::from),
+            "{counts:?}"
+        );
         Ok(())
     }
 

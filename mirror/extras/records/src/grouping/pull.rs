@@ -14,6 +14,7 @@ use darner_proto::pulls::{
     FastUnpack, MAX_LAYERS, PullId, PullKind, PullOutcome, PullProblem, PullRecord, PulledLayer,
     SourceBytes, WaitCause, WaitTimes, bounded_text,
 };
+use darner_service::fast_unpack::UnpackObstacle;
 
 use super::layer::{LayerRead, TrackedLayer};
 use super::{EndedPull, ManifestListing, RequestStart, RequestSummary};
@@ -70,6 +71,8 @@ pub(super) struct TrackedPull {
     waits: NamedWaits,
     is_unpacking: bool,
     fast_unpack: Option<FastUnpack>,
+    /// Why layers are left to containerd, if their number is unknown.
+    uncounted_obstacle: Option<UnpackObstacle>,
     has_ended: bool,
     /// Outcome, bytes and waits at the previous end.
     counted: (PullOutcome, SourceBytes, WaitTimes),
@@ -100,6 +103,7 @@ impl TrackedPull {
             waits: NamedWaits::default(),
             is_unpacking: false,
             fast_unpack: None,
+            uncounted_obstacle: None,
             has_ended: false,
             counted: (
                 PullOutcome::Running,
@@ -249,9 +253,30 @@ impl TrackedPull {
         (self.is_unpacking, self.has_ended) = (true, false);
     }
 
-    pub(super) fn end_unpack(&mut self, now: u64, outcome: FastUnpack) {
+    pub(super) fn end_unpack(
+        &mut self,
+        now: u64,
+        outcome: FastUnpack,
+        uncounted: Option<UnpackObstacle>,
+    ) {
         self.advance(now);
         (self.is_unpacking, self.fast_unpack) = (false, Some(outcome));
+        self.uncounted_obstacle = uncounted;
+    }
+
+    pub(super) fn containerd_fetches_layer(&mut self) -> Option<UnpackObstacle> {
+        if self.is_unpacking {
+            return None;
+        }
+        if self.fast_unpack.is_none() {
+            self.uncounted_obstacle = Some(UnpackObstacle::NoConfig);
+            self.fast_unpack = Some(FastUnpack {
+                layers: 0,
+                duration_ms: 0,
+                reason: "containerd has not requested the image's config, which is embedded in the manifest or was on the node already".to_owned(),
+            });
+        }
+        self.uncounted_obstacle
     }
 
     pub(super) fn end_if_quiet(&mut self, now: u64) -> Option<EndedPull> {
@@ -334,9 +359,9 @@ impl TrackedPull {
 
     /// containerd then requests layers that were already sent. A direct pull reads them once, so the repeat is no saving.
     fn has_given_up_unpacking(&self) -> bool {
-        self.fast_unpack
-            .as_ref()
-            .is_some_and(|unpack| !unpack.reason.is_empty())
+        let has_reason = |unpack: &FastUnpack| !unpack.reason.is_empty();
+        self.fast_unpack.as_ref().is_some_and(has_reason)
+            && self.uncounted_obstacle != Some(UnpackObstacle::NoConfig)
     }
 
     fn tag(&self) -> Option<&Tag> {

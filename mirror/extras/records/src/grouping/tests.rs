@@ -188,7 +188,7 @@ fn layers_that_fast_unpacking_abandons_count_once() {
             duration_ms: 1,
             reason: "the node is busy".to_owned(),
         };
-        node.grouping.end_unpack(node.now, pull, outcome);
+        node.grouping.end_unpack(node.now, pull, outcome, None);
         node.end(&last);
 
         node.now += pause * SECOND;
