@@ -143,8 +143,11 @@ fastUnpack:
   # auto: that of containerd, k3s, RKE2 or k0s.
   containerdSocket: auto
   # No limits: it uses all idle cores during a pull, and a memory limit would count the page cache of the unpacked files.
+  # On nodes whose CPUs are saturated, it gains only with a request of 500m.
   resources:
-    requests: { cpu: 500m, memory: 128Mi }
+    requests: { cpu: 10m, memory: 128Mi }
+  # That page cache invites eviction. Unless mirror.priorityClassName is set, mirrors get a class that preempts no pod.
+  createPriorityClass: true
   # If a busy node gives it fewer CPU cores, it leaves the image to containerd. With 0 it never does.
   minCores: 0.5
 # Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools must set it. The Cluster

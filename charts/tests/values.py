@@ -227,6 +227,27 @@ def long_running_containers_get_only_what_they_need() -> None:
         assert [path for path, is_read_only in sidecar if not is_read_only] == [expected]
 
 
+def fast_unpacking_costs_no_node_its_mirror() -> None:
+    for values, expected in {
+        "fastUnpack.enabled=false": None,
+        "fastUnpack.enabled=true": "n-darner-mirror",
+        "fastUnpack.enabled=true,fastUnpack.createPriorityClass=null": "n-darner-mirror",
+        "fastUnpack.enabled=true,fastUnpack.createPriorityClass=false": None,
+        "fastUnpack.enabled=true,mirror.priorityClassName=own": "own",
+    }.items():
+        documents = render("--namespace=n", f"--set={values}")
+        assert pod_of(documents[MIRROR]).get("priorityClassName") == expected, values
+        assert "priorityClassName" not in pod_of(documents[SEED]), values
+        classes = {name: it["preemptionPolicy"] for name, it in documents.items() if it["kind"] == "PriorityClass"}
+        assert classes == ({f"PriorityClass/{expected}": "Never"} if expected == "n-darner-mirror" else {}), values
+    container = pod_of(documents[MIRROR])["containers"][-1]
+    assert container["resources"]["requests"]["cpu"] == "10m"
+    probe = container["livenessProbe"]
+    # The kubelet grants at least two seconds to stop.
+    grace = max(probe["terminationGracePeriodSeconds"], 2)
+    assert probe["periodSeconds"] * probe["failureThreshold"] + probe["timeoutSeconds"] + grace <= 30
+
+
 def a_strategy_keeps_its_zero() -> None:
     scheduler = render("--set=scheduler.updateStrategy.rollingUpdate.maxSurge=0")["Deployment/darner-scheduler"]
     assert scheduler["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 0, "maxUnavailable": "25%"}
@@ -298,6 +319,7 @@ a_parent_chart_sets_the_registry_of_every_image()
 openshift_assigns_the_users_of_servers()
 platforms_need_no_directory_in_etc()
 long_running_containers_get_only_what_they_need()
+fast_unpacking_costs_no_node_its_mirror()
 a_strategy_keeps_its_zero()
 containerd_is_found_and_explicit_values_keep_their_meaning()
 each_term_of_an_affinity_leaves_out_virtual_nodes()

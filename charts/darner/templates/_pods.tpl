@@ -31,7 +31,7 @@ securityContext: {{- include "darner.podSecurity" . | nindent 2 }}
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{- include "darner.keyedList" (list $root . "darner.pullSecrets") | nindent 2 }}
 {{- end }}
-{{- with $values.priorityClassName }}
+{{- with $values.priorityClassName | default (include "darner.ownPriorityClass" .) }}
 priorityClassName: {{ . }}
 {{- end }}
 {{- with $values.nodeSelector }}

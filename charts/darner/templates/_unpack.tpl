@@ -16,10 +16,18 @@ containerd-socket: {{ dir $socket | quote }}
 {{- end }}
 {{- end }}
 
+{{/* The name of the priority class that the chart creates for the mirrors, if it does. Call with (list . "role"). */}}
+{{- define "darner.ownPriorityClass" -}}
+{{- $values := (index . 0).Values -}}
+{{- /* An upgrade with --reuse-values lacks the default. */ -}}
+{{- $isWanted := and ($values.fastUnpack).enabled (ne (toString $values.fastUnpack.createPriorityClass) "false") -}}
+{{- if and $isWanted (eq (index . 1) "mirror") (not $values.mirror.priorityClassName) }}{{ include "darner.globalName" . }}{{ end -}}
+{{- end }}
+
 {{- define "darner.fastUnpackContainer" -}}
 {{- $container := include "darner.hostContainer" (list . "CHOWN" "DAC_OVERRIDE" "FOWNER" "FSETID" "MKNOD" "SETFCAP" "SYS_ADMIN") | fromYaml -}}
 {{- /* An upgrade with --reuse-values lacks the default. */ -}}
-{{- $_ := .Values.fastUnpack.resources | default (dict "requests" (dict "cpu" "500m" "memory" "128Mi")) | set $container "resources" -}}
+{{- $_ := .Values.fastUnpack.resources | default (dict "requests" (dict "cpu" "10m" "memory" "128Mi")) | set $container "resources" -}}
 name: fast-unpack
 {{ toYaml $container }}
 args:

@@ -64,6 +64,17 @@ spec:
 ---
 {{- end }}
 {{- end }}
+{{- with include "darner.ownPriorityClass" (list . "mirror") }}
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: {{ . }}
+  {{- include "darner.metadata" (list $ "mirror") | nindent 2 }}
+value: 1000000
+preemptionPolicy: Never
+description: The files that Darner unpacks count as its mirror's memory. This class makes the kubelet evict other pods first.
+---
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
