@@ -68,8 +68,9 @@ const ENTER_RELEASE: &str = r#"
     [ -z "$dockerd" ] || mount --bind "$dockerd" usr/sbin/dockerd
     for directory in proc sys dev; do mount --rbind /$directory $directory; done
     mkdir -p ".$target" ".$temporary"
-    mount --bind "$target" ".$target"
+    # In this order, since the second may lie in the first, and has the file systems that tests mount.
     mount --bind "$temporary" ".$temporary"
+    mount --rbind "$target" ".$target"
     # No link to /run here. Each containerd 2 needs its own /var/run/nri/nri.sock.
     mkdir -p var/run
     mount -t tmpfs tmpfs var/run
