@@ -1,5 +1,6 @@
 //! Seeded histories: a node pulls images with shared layers at once, while the registry pauses and processes are killed. Each
 //! runs with fast unpacking and without. The files must be equal, and the registry's bytes and the disk's peak nearly so.
+//! `DARNER_HISTORY_SEED` selects one history.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -154,7 +155,7 @@ impl History {
             } = &mut node;
             let containerd = &*containerd;
             let pulls = join_all(images.iter().map(async |(delay, image)| {
-                sleep(*delay).await;
+                sleep(if rounds == 0 { *delay } else { Duration::ZERO }).await;
                 containerd.pull(&image.reference(NAME)).await
             }));
             // Returns whether containerd has to start again.
@@ -185,6 +186,8 @@ impl History {
                         }
                         Disturbance::UnpackerIsKilled => {}
                         Disturbance::ContainerdIsKilled => {
+                            // Otherwise the mirror gains a lead that depends on the time of the restart, and loses it if it is killed.
+                            upstream.throttle(Some(LINK_BYTES_PER_SECOND / 50));
                             return kill_containerd(containerd).await.map(|()| true);
                         }
                     }
@@ -195,6 +198,7 @@ impl History {
             rounds += 1;
             if is_killed? {
                 node = node.restart_containerd().await?;
+                upstream.throttle(Some(LINK_BYTES_PER_SECOND));
             } else if pulled.iter().all(Result::is_ok) {
                 return Ok(node);
             }
@@ -244,7 +248,11 @@ fn disk_usage(root: &Path) -> u64 {
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
 fn disturbed_pulls_give_the_same_files_and_cost_no_more_than_without_the_option() {
-    let seeds = if machine::is_full_run() { 0..8 } else { 2..4 };
+    let seeds = match machine::number_setting("DARNER_HISTORY_SEED").unwrap() {
+        Some(seed) => seed..seed + 1,
+        None if machine::is_full_run() => 0..8,
+        None => 2..4,
+    };
     for (release, seed) in Release::tested()
         .into_iter()
         .flat_map(|it| seeds.clone().map(move |seed| (it, seed)))
@@ -269,7 +277,7 @@ fn disturbed_pulls_give_the_same_files_and_cost_no_more_than_without_the_option(
             on.disk_peak as f64 / off.disk_peak as f64,
         ];
         println!(
-            "{release:?}, seed {seed}: bytes and disk {ratios:.2?}, {:?}",
+            "{release:?}, seed {seed}: bytes and disk {ratios:.2?}, {:.2?}",
             history.disturbances
         );
         check_equal(&on.files, &off.files).unwrap();
