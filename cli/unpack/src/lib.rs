@@ -11,6 +11,7 @@
 //! server    the mirror's connections
 //!  |--> node       whether this node's containerd is suitable
 //!  |--> watchdog   when to give up
+//!  |--> priority   whether containerd would get more CPU time
 //!  '--> job        one image: leases, staging, syncing, and commits in order
 //!        |--> image      the layers, from the manifest and the config
 //!        |--> board      which images run at once, and layers that several pulls share
@@ -34,6 +35,7 @@ mod job;
 mod node;
 mod obstacle;
 mod pipeline;
+mod priority;
 mod server;
 mod transfer;
 mod tree;

@@ -5,7 +5,6 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use darner_service::fast_unpack::UnpackObstacle;
-use darner_service::thread_times::ThreadSampler;
 use darner_setup::{ContainerdPullSettings, HostRoot, RunningContainerd};
 use rustix::thread::{CapabilitySet, capabilities};
 use serde_json::Value;
@@ -134,15 +133,13 @@ impl SuitableNode {
     }
 
     /// `None` if containerd's process is not visible, as in a pod.
-    pub(crate) async fn containerd_threads(&self) -> Option<ThreadSampler> {
+    pub(crate) async fn containerd_process(&self) -> Option<i32> {
         let peer = UnixStream::connect(&self.socket)
             .await
             .ok()?
             .peer_cred()
             .ok()?;
-        peer.pid()
-            .filter(|id| *id > 0)
-            .map(ThreadSampler::of_process)
+        peer.pid().filter(|id| *id > 0)
     }
 }
 

@@ -30,6 +30,7 @@ use crate::image::PulledImage;
 use crate::job::ImageJob;
 use crate::node::{PullClient, SuitableNode};
 use crate::obstacle::{Classify as _, obstacle_of};
+use crate::priority::has_own_priority;
 use crate::transfer::RequestedLayers;
 use crate::watchdog::{ProgressCounts, Watchdog};
 
@@ -252,10 +253,17 @@ impl UnpackServer {
         mirror: &mut UnixStream,
     ) -> Result<()> {
         let mut running = timeout(MAX_DURATION, job.run()).boxed();
-        let (mut watchdog, mut why_stopped) = (Watchdog::new(self.options.min_cores), None);
+        let containerd = job.node.containerd_process().await;
+        let is_as_starved = containerd.is_some_and(|it| has_own_priority("/".as_ref(), it));
+        let min_cores = if is_as_starved {
+            0.0
+        } else {
+            self.options.min_cores
+        };
+        let (mut watchdog, mut why_stopped) = (Watchdog::new(min_cores), None);
         let (mut threads, mut containerd) = (
             ThreadSampler::default(),
-            job.node.containerd_threads().await,
+            containerd.map(ThreadSampler::of_process),
         );
         let mut sample = || {
             (
