@@ -3,6 +3,8 @@
 
 The layers are gzip files of this machine's /usr. Each pull has a new containerd and a new mirror, and the variants take
 turns. A tuned containerd has `igzip`, fetches in parallel ranges, and from version 2.2 unpacks layers side by side.
+In the row `ten-at-once`, nine small images are pulled just before the measured one. `docker` measures `docker pull`. In
+`burst`, four nodes pull at once from a slow registry, until the last has the image.
 CONTAINERD_BIN names a directory with another containerd, and ROUNDS the number of rounds.
 """
 
@@ -18,6 +20,7 @@ import sys
 import tarfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import rig
@@ -26,8 +29,7 @@ from rig import WORK, run, write
 TOOLS = rig.REPOSITORY / "target/tools"
 CONTAINERD_BIN = os.environ.get("CONTAINERD_BIN") or max(TOOLS.glob("clients-*")) / "forky/usr/bin"
 ROUNDS = int(os.environ.get("ROUNDS", "3"))
-SOCKET, UNPACK_SOCKET = "/run/containerd/containerd.sock", "/run/fast-unpack.sock"
-CRICTL = (TOOLS / "bin/crictl", "--config=/dev/null", f"--runtime-endpoint=unix://{SOCKET}")
+DOCKER_API = ("curl", "--silent", "--fail", "--noproxy", "*", "--unix-socket", "/run/docker.sock")
 # Directories of /usr, and the MB that each layer takes from its directory.
 LAYERS = {"lib": 190, "bin": 110, "share": 80, "include": 50, "libexec": 12, "sbin": 5}
 # For each row: its layers, and the size of its smallest file.
@@ -36,13 +38,19 @@ ROWS = {
     "small-files": (LAYERS, 0),
     "one-layer": ({"lib": 450}, 16_000),
     "slow-registry": (LAYERS, 16_000),
+    "ten-at-once": (LAYERS, 16_000),
+    "docker": (LAYERS, 16_000),
+    "burst": (LAYERS, 16_000),
 }
+# The MB of the small images of `ten-at-once`.
+SMALL_IMAGES = range(16, 25)
+BURST_NODES = 4
 SLOW_BYTES_PER_SECOND = 25e6
 TUNED = """[plugins."io.containerd.transfer.v1.local"]
     max_concurrent_downloads = 8
     concurrent_layer_fetch_buffer = 8388608
     max_concurrent_unpacks = 4"""
-numbers = itertools.count(3)
+numbers = itertools.count(BURST_NODES + 1)
 
 
 class SlowLink:
@@ -96,64 +104,128 @@ def busy_seconds() -> float:
     return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK")
 
 
-def start_containerd(root: Path, mirror: str, more: str, has_igzip: bool) -> subprocess.Popen:
-    rig.hosts_flag("hosts", mirror)
-    settings = f"""version = 2
-        root = "{root}"
-        disabled_plugins = ["io.containerd.internal.v1.opt"]
-        [plugins."io.containerd.grpc.v1.cri"]
-        registry.config_path = "{WORK}/hosts"
-        cni.conf_dir = "{WORK}/cni"
-        {more}"""
-    variables = ("CONTAINERD_DISABLE_PIGZ=true", f"CONTAINERD_DISABLE_IGZIP={not has_igzip}")
-    process = rig.start("containerd", "env", *variables, "containerd", "--config", write("containerd.toml", settings))
-    rig.wait_until(
-        lambda: not subprocess.run([*CRICTL, "info"], capture_output=True, check=False).returncode, "the CRI"
-    )
-    return process
+def succeeds(*command: str | Path) -> bool:
+    return not subprocess.run(command, capture_output=True, check=False).returncode
 
 
-def measure(row: str, variant: str, link: SlowLink | None) -> tuple[float, float]:
-    """Returns the seconds until a container runs, and the CPU seconds of the whole machine."""
-    number, image = next(numbers), f"registry.test/{row}:1"
-    root, mirror = WORK / f"node-{number}-containerd", f"http://127.0.0.{number}:7420"
-    processes = [start_containerd(root, mirror, TUNED * (variant == "tuned"), has_igzip=variant == "tuned")]
-    settings = f'store.runtime_content = "{root}/io.containerd.content.v1.content"\n'
-    if variant == "fast":
-        flags = (f"--socket={UNPACK_SOCKET}", f"--containerd-config={WORK}/containerd.toml")
-        processes.append(rig.start("fast-unpack", rig.PROGRAM, "fast-unpack", *flags))
-        settings += f'runtimes.fast_unpack = "{UNPACK_SOCKET}"'
-    processes.append(rig.start_member(number, f"http://127.0.0.1:{5001 if link else 5000}", settings))
-    os.sync()
-    time.sleep(2)
-    began, busy = time.monotonic(), busy_seconds()
-    run(*CRICTL, "pull", image)
-    run("ctr", "--namespace=k8s.io", "run", "--detach", "--cgroup=", "--null-io", image, "container", "/true")
-    result = time.monotonic() - (link.last_byte if link else began), busy_seconds() - busy
-    run("ctr", "--namespace=k8s.io", "tasks", "rm", "--force", "container")
-    if variant == "fast":
-        record = json.load(rig.HTTP.open(f"{mirror}/darner/pulls"))["items"][0]["fast_unpack"]
+class Node:
+    """A new containerd with its mirror, and with Docker in that row."""
+
+    def __init__(self, row: str, variant: str, registry: str, number: int) -> None:
+        self.name, self.mirror = f"node-{number}", f"http://127.0.0.{number}:7420"
+        self.root, self.socket = WORK / f"{self.name}-containerd", f"/run/{self.name}/containerd.sock"
+        self.crictl = (TOOLS / "bin/crictl", "--config=/dev/null", f"--runtime-endpoint=unix://{self.socket}")
+        self.processes = [self.start_containerd(is_tuned=variant == "tuned")]
+        if row == "docker":
+            self.processes.append(self.start_docker())
+        settings = f'store.runtime_content = "{self.root}/io.containerd.content.v1.content"\n'
+        if variant == "fast":
+            listens = f"/run/{self.name}/fast-unpack.sock"
+            flags = [f"--containerd-socket={self.socket}", f"--containerd-config={WORK}/{self.name}-containerd.toml"]
+            flags += [f"--socket={listens}", *["--docker"] * (row == "docker")]
+            self.processes.append(rig.start("fast-unpack", rig.PROGRAM, "fast-unpack", *flags))
+            settings += f'runtimes.fast_unpack = "{listens}"'
+        self.processes.append(rig.start_member(number, registry, settings))
+
+    def start_containerd(self, is_tuned: bool) -> subprocess.Popen:
+        rig.hosts_flag(f"{self.name}-hosts", self.mirror)
+        settings = f"""version = 2
+            root = "{self.root}"
+            state = "/run/{self.name}"
+            grpc.address = "{self.socket}"
+            disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.nri.v1.nri"]
+            [plugins."io.containerd.grpc.v1.cri"]
+            registry.config_path = "{WORK}/{self.name}-hosts"
+            cni.conf_dir = "{WORK}/cni"
+            {TUNED * is_tuned}"""
+        variables = ("CONTAINERD_DISABLE_PIGZ=true", f"CONTAINERD_DISABLE_IGZIP={not is_tuned}")
+        config = write(f"{self.name}-containerd.toml", settings)
+        process = rig.start("containerd", "env", *variables, "containerd", "--config", config)
+        rig.wait_until(lambda: succeeds(*self.crictl, "info"), "the CRI")
+        return process
+
+    def start_docker(self) -> subprocess.Popen:
+        etc = Path(f"/run/{self.name}/etc-docker")
+        shutil.copytree(WORK / f"{self.name}-hosts", etc / "certs.d")
+        settings = {"features": {"containerd-snapshotter": True}, "iptables": False, "ip6tables": False}
+        (etc / "daemon.json").write_text(json.dumps({**settings, "bridge": "none", "containerd": self.socket}))
+        run("mount", "--bind", etc, "/etc/docker")
+        newest = TOOLS / "docker-29/dockerd"
+        dockerd = newest if newest.exists() else max(TOOLS.glob("clients-*")) / "forky/usr/sbin/dockerd"
+        process = rig.start("dockerd", dockerd, f"--data-root={WORK}/{self.name}-docker")
+        rig.wait_until(lambda: succeeds(*DOCKER_API, "http://docker/info"), "Docker")
+        return process
+
+    def pull(self, name: str) -> None:
+        run(*self.crictl, "pull", f"registry.test/{name}:1")
+
+    def ctr(self, *words: str) -> None:
+        run("ctr", f"--address={self.socket}", "--namespace=k8s.io", *words)
+
+    def check_unpacked(self, name: str) -> None:
+        pulls = json.load(rig.HTTP.open(f"{self.mirror}/darner/pulls"))["items"]
+        own = (it for it in pulls if it["repository"] == f"registry.test/{name}")
+        record = next(it["fast_unpack"] for it in own if "fast_unpack" in it)
         assert record["layers"] and not record["reason"], record
-    for process in processes:
-        process.terminate()
-        process.wait()
+
+    def stop(self) -> None:
+        for process in reversed(self.processes):
+            process.terminate()
+            process.wait()
+
+
+def measure(row: str, variant: str, link: SlowLink | None, small: list[str]) -> tuple[float, float]:
+    """Returns the seconds until a container runs or the pulls have ended, and the CPU seconds of the whole machine."""
+    registry = f"http://127.0.0.1:{5001 if link else 5000}"
+    # Nodes find each other through the first address. In a burst no holder has it.
+    chosen = range(1, BURST_NODES + 1) if row == "burst" else [next(numbers)]
+    for used in (WORK / f"node-{number}{part}" for number in chosen for part in ("", "-containerd")):
+        if used.exists():
+            used.rename(WORK / f"node-used-{secrets.token_hex(4)}")
+    nodes = [Node(row, variant, registry, number) for number in chosen]
+    os.sync()
+    time.sleep(2 * len(nodes))
+    began, busy = time.monotonic(), busy_seconds()
+    with ThreadPoolExecutor(len(small) + len(nodes)) as threads:
+        others = threads.map(nodes[0].pull, small)
+        if row == "docker":
+            url = f"http://docker/images/create?fromImage=registry.test/{row}&tag=1"
+            output = run(*DOCKER_API, "--request", "POST", url)
+            assert "Downloaded newer image" in output, output
+        else:
+            list(threads.map(lambda node: node.pull(row), nodes))
+        if runs_container := row not in ("docker", "burst"):
+            nodes[0].ctr("run", "--detach", "--cgroup=", "--null-io", f"registry.test/{row}:1", "container", "/true")
+        result = time.monotonic() - (link.last_byte if row == "slow-registry" else began), busy_seconds() - busy
+        list(others)
+    if runs_container:
+        nodes[0].ctr("tasks", "rm", "--force", "container")
+    for node in nodes:
+        if variant == "fast":
+            node.check_unpacked(row)
+        node.stop()
     return result
 
 
-def start_holders(row: str) -> list[subprocess.Popen]:
-    holders = [rig.start_member(number, "http://127.0.0.1:5000") for number in (1, 2)]
+def hold(name: str) -> None:
+    """Makes both holders fetch the image that was pushed last."""
     for number, blob in itertools.product((1, 2), json.loads((WORK / "manifest.json").read_text())["layers"]):
-        url = f"http://127.0.0.{number}:7420/v2/{row}/blobs/{blob['digest']}?ns=registry.test"
+        url = f"http://127.0.0.{number}:7420/v2/{name}/blobs/{blob['digest']}?ns=registry.test"
         run("curl", "--silent", "--fail", "--noproxy", "*", "--output", os.devnull, url)
-    return holders
 
 
-def measure_row(row: str, variants: list[str]) -> None:
+def measure_row(row: str, variants: list[str], slow_link: SlowLink) -> None:
     layers = [layer(directory, megabytes, ROWS[row][1]) for directory, megabytes in ROWS[row][0].items()]
-    rig.push(row, "1", *layers, command_layer())
-    link = SlowLink() if row == "slow-registry" else None
-    holders = [] if link else start_holders(row)
-    rounds = [{variant: measure(row, variant, link) for variant in variants} for _ in range(ROUNDS)]
+    small = {f"small-{size}": [layer("lib", size, 16_000)] for size in SMALL_IMAGES if row == "ten-at-once"}
+    link = slow_link if row in ("slow-registry", "burst") else None
+    holders = [] if link else [rig.start_member(number, "http://127.0.0.1:5000") for number in (1, 2)]
+    for name, files in {**small, row: [*layers, command_layer()]}.items():
+        rig.push(name, "1", *files)
+        if holders:
+            hold(name)
+    # Docker does not pull with the transfer service, whose settings these are.
+    variants = [it for it in variants if (row, it) != ("docker", "tuned")]
+    rounds = [{variant: measure(row, variant, link, list(small)) for variant in variants} for _ in range(ROUNDS)]
     for variant in variants:
         seconds, cpu = (statistics.median(it[variant][figure] for it in rounds) for figure in (0, 1))
         ratios = sorted(it[variant][0] / it["default"][0] for it in rounds)
@@ -178,8 +250,9 @@ def main() -> None:
         variants.remove("tuned")
     print(run("containerd", "--version"))
     print("| image | containerd | seconds | over the default | CPU seconds |\n|---|---|--:|--:|--:|")
+    slow_link = SlowLink()
     for row in sys.argv[1:] or ROWS:
-        measure_row(row, variants)
+        measure_row(row, variants, slow_link)
     # Not earlier, since ext4 creates files slowly for a while after it has removed many.
     for directory in (WORK / "registry", *WORK.glob("node-*/")):
         shutil.rmtree(directory)
