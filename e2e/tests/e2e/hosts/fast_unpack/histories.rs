@@ -20,11 +20,15 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::equality::{check_equal, pull_and_describe};
+use super::has_shared_slots;
 use super::node::{UnpackingNode, kill_containerd, start_unpacker};
 
 const MIB: usize = 1 << 20;
 const LINK_BYTES_PER_SECOND: u64 = 5_000_000;
 const MAX_EXCESS: f64 = 1.1;
+/// If pulls share download slots, containerd may take a layer over only after the mirror has ended its download for lack of a
+/// client. The bytes that were on their way are then sent again.
+const IN_FLIGHT_BYTES: f64 = (4 * MIB) as f64;
 /// Like the kubelet, the test repeats a failed pull.
 const MAX_ROUNDS: usize = 4;
 
@@ -281,8 +285,13 @@ fn disturbed_pulls_give_the_same_files_and_cost_no_more_than_without_the_option(
             history.disturbances
         );
         check_equal(&on.files, &off.files).unwrap();
+        let resent = if has_shared_slots(release) {
+            IN_FLIGHT_BYTES / off.registry_bytes as f64
+        } else {
+            0.0
+        };
         assert!(
-            ratios.iter().all(|it| *it <= MAX_EXCESS),
+            ratios[0] <= MAX_EXCESS + resent && ratios[1] <= MAX_EXCESS,
             "{release:?}, seed {seed}: {ratios:?}, {history:?}"
         );
     }
