@@ -114,7 +114,7 @@ impl Resolver {
                         Some(LookupAnswer::Found(found)) => {
                             requested_ms.saturating_sub(found.seen_age_ms())
                         }
-                        Some(_) => return self.recent_refusal(name),
+                        Some(other) => return self.after_seed(name, other.failure()).await,
                         None => continue,
                     }
                 }
@@ -125,6 +125,9 @@ impl Resolver {
                             let at_ms = requested_ms.saturating_sub(found.renewed_age_ms?);
                             self.keep_digest(name, at_ms).ok()?
                         }
+                        Some(ResolveReply::Unavailable { failure, .. }) => {
+                            return self.after_seed(name, Some(failure.cause)).await;
+                        }
                         Some(_) => return self.recent_refusal(name),
                         None => continue,
                     }
@@ -134,6 +137,23 @@ impl Resolver {
             return is_recent.then_some(RenewalOutcome::Exists(seen_ms));
         }
         None
+    }
+
+    /// The outcome after a seed has not renewed the name; `None` if this node is to try.
+    async fn after_seed(
+        &self,
+        name: &HeldName,
+        failure: Option<FailureCause>,
+    ) -> Option<RenewalOutcome> {
+        // This node may know no second repository, and would take that outage for the withdrawal of its name.
+        if failure == Some(FailureCause::RefusesAll) {
+            let upstream = self.nodes.records.upstream(&name.repository)?;
+            let is_allowed = Box::pin(upstream.allows_anonymous_reads(&name.repository.name));
+            if timeout_at(Instant::now() + HEAD_TIMEOUT, is_allowed).await != Ok(true) {
+                return Some(RenewalOutcome::Unanswered);
+            }
+        }
+        self.recent_refusal(name)
     }
 
     /// A seed reports a refusal as a withdrawal, which is recorded with its reply.
