@@ -74,7 +74,7 @@ async fn page(
         main: html! {
             (answer(forecast, &html! {}))
             p { "This predicts a pull on a new node, without credentials, if the registries had failed when you loaded the page." }
-            @for warning in &forecast.warnings { p.reason { "Warning: " (warning.text) } }
+            @for warning in &forecast.warnings { p { strong { "Warning: " } (warning.text) } }
             (listing.table("Images", columns, SORTS, images.items.iter().map(row), &html! { "No image matches." }))
             (next_page_link(&listing.path(), images.next.as_deref()))
         },
