@@ -2,7 +2,7 @@
 
 import json
 
-from cluster import PRIVATE, Cluster, Node, run, wait_for
+from cluster import PRIVATE, Cluster, Node, wait_for
 from release import helm, metric, served
 from starts import apply, create_team, darner, log_in, team, uninstall, workload
 from without_registry import add_node_with, export_node_images
@@ -12,7 +12,10 @@ PRIVATE_NAME = f"{PRIVATE}/team/orders:1"
 LAYER_MEGABYTES = 5
 TIMEOUT = 180
 # For `darner login` in the manager's pod.
-VALUES = ['--set-json=manager.env=[{"name":"HOME","value":"/var/lib/darner"}]', "--set=manager.persistence.enabled=false"]
+VALUES = [
+    '--set-json=manager.env=[{"name":"HOME","value":"/var/lib/darner"}]',
+    "--set=manager.persistence.enabled=false",
+]
 
 
 def running_on(node: Node) -> list[dict]:
