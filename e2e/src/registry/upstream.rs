@@ -69,14 +69,17 @@ impl TestUpstream {
     /// On a slow link a second node may try the reader's last pieces. If the link then becomes fast, upstream has sent those
     /// pieces before the reader can close its response. So an upstream that was throttled may send a twentieth again.
     ///
-    /// On a starved machine a large layer takes long enough for a probe. What its plain `GET` sends beside the ranges is then allowed.
+    /// On a starved machine or a slow link, a large layer takes long enough for a probe.
+    /// What both its plain `GET` and the ranges send is then allowed.
     pub fn check_read_once(&self, image: &TestImage) -> Result<()> {
         let ratio = self.request_log().ratio(image);
-        let limit = if self.state.link.was_throttled() {
-            1.05
-        } else {
-            1.01 + self.request_log().sent_beside_ranges(image) as f64 / image.bytes() as f64
-        };
+        let probed = self.request_log().sent_beside_ranges(image) as f64 / image.bytes() as f64;
+        let limit = probed
+            + if self.state.link.was_throttled() {
+                1.05
+            } else {
+                1.01
+            };
         ensure!(
             ratio <= limit,
             "{ratio}:\n{}",
