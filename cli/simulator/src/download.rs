@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::{DownloadAction, DownloadEvent as TaskEvent, DownloadState};
+use darner_mirror_exchange::download::{
+    DownloadAction, DownloadEvent as TaskEvent, DownloadState, SourceFailure,
+};
 use darner_mirror_swarm::sessions::{SessionInput, TaskEvent as SessionTaskEvent};
 use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
@@ -36,7 +38,7 @@ impl World {
         for content in next_layers {
             let downloads = &self.nodes[host as usize].downloads;
             if !downloads.contains_key(&content) {
-                if self.nodes[host as usize].has_room {
+                if self.stores(host, content) {
                     self.begin_download(host, content, None, false);
                 } else {
                     self.begin_window(host, content, 0);
@@ -234,8 +236,11 @@ impl World {
             // The model only counts doubts: a liar would not check its copy.
             DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
             DownloadAction::MarkUntrusted => self.counts.untrusted += 1,
-            DownloadAction::Complete if !self.nodes[host as usize].has_room => {
+            DownloadAction::Complete if self.is_window(host, content) => {
                 self.leave_swarm(host, content, Outcome::Abandoned)
+            }
+            DownloadAction::Fail(SourceFailure::NeedsStore) => {
+                self.give_way_to_store(host, content)
             }
             DownloadAction::Complete => self.complete(host, content),
             DownloadAction::Fail(_) => self.download_failed(host, content),
@@ -297,7 +302,7 @@ impl World {
         else {
             return;
         };
-        if node.has_room && download.cursor == Some(index) {
+        if !download.is_window && download.cursor == Some(index) {
             let next = offer.held.end_of_run(index);
             if next < offer.held.pieces() {
                 self.move_cursor(host, content, next);

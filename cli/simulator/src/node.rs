@@ -177,6 +177,7 @@ pub(crate) struct Download {
     pub(crate) signers: Vec<u32>,
     /// The piece the client reads, if one reads in order.
     pub(crate) cursor: Option<u32>,
+    pub(crate) is_window: bool,
     /// For a window: where its client began, whether that is reading a piece, and what task and children were last told.
     pub(crate) first_piece: u32,
     pub(crate) is_client_busy: bool,
@@ -265,6 +266,7 @@ impl Download {
             exchanges: Vec::new(),
             signers: Vec::new(),
             cursor: None,
+            is_window: false,
             first_piece: 0,
             is_client_busy: false,
             window_length: 0,

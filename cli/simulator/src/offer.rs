@@ -72,6 +72,7 @@ impl World {
             return;
         };
         let mut announced = offer.held.clone();
+        // The stream of a window never completes, since it may yet drop pieces.
         let full = announced.is_full() && !self.is_window(parent, content);
         let mut unannounced = Vec::new();
         if let Some((withheld, until)) = self.withheld(parent, content, child) {
@@ -89,12 +90,6 @@ impl World {
             ..self.new_frame(parent, content, announced.runs())
         });
         self.send_frame(child, parent, content, frame);
-    }
-
-    /// The stream of a window never completes, since it may yet drop pieces.
-    fn is_window(&self, host: u32, content: ContentId) -> bool {
-        let node = &self.nodes[host as usize];
-        !node.has_room && node.downloads.contains_key(&content)
     }
 
     fn send_frame(

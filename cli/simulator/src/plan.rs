@@ -29,7 +29,7 @@ pub(crate) struct SimPlan {
     pub(crate) ranges: bool,
     pub(crate) is_private: bool,
     pub(crate) has_containerd: bool,
-    /// Whether any host is without room at some time.
+    /// Whether any host downloads into a window at some time.
     pub(crate) has_windows: bool,
     pub(crate) in_order: bool,
     /// Layers that a host pulls at a time.
@@ -77,13 +77,14 @@ impl SimPlan {
             ranges: !args.no_ranges,
             is_private: args.private,
             has_containerd: args.containerd,
-            has_windows: args.fault.iter().any(|fault| {
-                matches!(
-                    fault,
-                    SimFault::Full(_) | SimFault::Node(SimNodeFault::DiskFills, ..)
-                )
-            }),
-            in_order: args.in_order,
+            has_windows: args.containerd
+                || args.fault.iter().any(|fault| {
+                    matches!(
+                        fault,
+                        SimFault::Full(_) | SimFault::Node(SimNodeFault::DiskFills, ..)
+                    )
+                }),
+            in_order: args.in_order || args.containerd,
             layers_in_parallel: args.layers_at_once.map_or(layers, usize::from).max(1),
             latency: (crate::queue::nanos(near), crate::queue::nanos(far)),
             upstream_latency: crate::queue::nanos(args.upstream_latency),

@@ -55,7 +55,7 @@ pub struct SimScenario {
     /// The images are private, and the seeds have no credentials for them
     #[arg(long)]
     pub(crate) private: bool,
-    /// Nodes without room also serve their layers from containerd's files
+    /// The nodes run containerd: they pass layers through memory, and share them from its files
     #[arg(long)]
     pub(crate) containerd: bool,
     /// Zones, with the same number of nodes
@@ -70,7 +70,7 @@ pub struct SimScenario {
     /// Time from a request to upstream to its response
     #[arg(long, value_name = "TIME", default_value = "20ms", value_parser = fault::parse_time)]
     pub(crate) upstream_latency: Duration,
-    /// How fast a node verifies and writes [default: no limit]
+    /// How fast a node verifies and writes; containerd's copy counts too [default: no limit]
     #[arg(long, value_name = "BYTES/s", value_parser = parse_rate)]
     pub(crate) store: Option<u64>,
     /// Pieces that a node sends at once

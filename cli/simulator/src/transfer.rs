@@ -126,7 +126,7 @@ impl World {
             let request = id.number();
             // Only sources and windows track which pieces they have sent.
             let offer = self.nodes[parent as usize].offers.get(&content);
-            if offer.is_some_and(|offer| offer.source) || !self.nodes[parent as usize].has_room {
+            if offer.is_some_and(|offer| offer.source) || self.is_window(parent, content) {
                 self.task_event(parent, content, TaskEvent::Copied { pieces });
             }
             self.upload_event(parent, Upload::Sent { request });
@@ -172,19 +172,32 @@ impl World {
             self.task_event(child, content, TaskEvent::ReadBytes { read, bytes, width });
         }
         for (piece, length) in whole {
-            self.process(id, child, piece, length);
+            self.process(id, child, content, piece, length);
         }
     }
 
-    /// Verifying and writing take their time, one piece after the other.
-    fn process(&mut self, id: ExchangeId, host: u32, piece: u32, length: u64) {
-        let Some(rate) = self.plan.store_rate else {
-            return self.written(id, piece);
+    /// Verifying and writing take their time, one piece after the other. containerd writes its own copy.
+    fn process(&mut self, id: ExchangeId, host: u32, content: ContentId, piece: u32, length: u64) {
+        let has_containerd =
+            self.plan.has_containerd && !self.nodes[host as usize].wanted.is_empty();
+        let copies = match (has_containerd, self.is_window(host, content)) {
+            (true, true) => 0,
+            (true, false) => 2,
+            (false, _) => 1,
         };
+        match self.write(host, copies * length) {
+            Some(at) => self.queue.at(at, SimEvent::Written(id, piece)),
+            None => self.written(id, piece),
+        }
+    }
+
+    /// When the host has written this many more bytes; `None` if that takes no time.
+    pub(crate) fn write(&mut self, host: u32, bytes: u64) -> Option<Time> {
+        let rate = self.plan.store_rate.filter(|_| bytes > 0)?;
         let node = &mut self.nodes[host as usize];
-        let takes = length.saturating_mul(1_000_000_000) / rate.max(1);
-        node.busy_until = node.busy_until.max(self.queue.now) + takes;
-        self.queue.at(node.busy_until, SimEvent::Written(id, piece));
+        node.busy_until =
+            node.busy_until.max(self.queue.now) + bytes.saturating_mul(1_000_000_000) / rate.max(1);
+        Some(node.busy_until)
     }
 
     /// A piece of an exchange is there whole: it is checked, and then it is held.

@@ -1,17 +1,59 @@
-//! Hosts without room, whose downloads go into windows, and their clients.
+//! Downloads into windows, and their clients.
 
 use darner_mirror_exchange::download::{
-    DownloadAction, DownloadEvent, DownloadState, WindowPlan, WindowRole,
+    DownloadAction, DownloadEvent, DownloadState, RuntimeLayer, WindowPlan, WindowRole,
 };
 use darner_mirror_exchange::window_memory::WindowClaim;
 use darner_mirror_swarm::sessions::SessionInput;
+use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Outcome};
 
-use crate::node::{ContentId, Download, SimOffer};
+use crate::node::{ContentId, Download, SimNode, SimOffer};
 use crate::world::{SimEvent, SimPendingWork, World};
 
 impl World {
+    /// Whether a client's request starts a download into the store.
+    pub(crate) fn stores(&self, host: u32, content: ContentId) -> bool {
+        let node = &self.nodes[host as usize];
+        if !node.has_room || !self.plan.has_containerd {
+            return node.has_room;
+        }
+        let layer = RuntimeLayer {
+            size: self.contents[usize::from(content)].geometry.size(),
+            is_backed: true,
+            has_seed: !self.plan.is_private
+                && node.owners.iter().any(|owner| owner.role == Role::Seed),
+        };
+        // The scheduler has not heard of a download that has just begun.
+        let known_before = self.queue.now.saturating_sub(self.plan.latency.0);
+        let is_found = |other: &&SimNode| {
+            let download = other
+                .downloads
+                .get(&content)
+                .filter(|_| layer.suits_first_rollout());
+            other.gone.is_none()
+                && (other.stored.contains(&content)
+                    || download.is_some_and(|it| it.began <= known_before))
+        };
+        !layer.spares_copy(self.nodes.iter().filter(is_found).map(|other| &other.host))
+    }
+
+    pub(crate) fn is_window(&self, host: u32, content: ContentId) -> bool {
+        self.nodes[host as usize]
+            .downloads
+            .get(&content)
+            .is_some_and(|it| it.is_window)
+    }
+
+    pub(crate) fn give_way_to_store(&mut self, host: u32, content: ContentId) {
+        self.leave_swarm(host, content, Outcome::Abandoned);
+        if self.nodes[host as usize].has_room {
+            self.begin_download(host, content, None, false);
+        }
+        self.pull_next_layers(host);
+    }
+
     /// The client asks for the pieces from `first` on.
     pub(crate) fn begin_window(&mut self, host: u32, content: ContentId, first: u32) {
         let described = &mut self.contents[usize::from(content)];
@@ -46,7 +88,7 @@ impl World {
             length,
             parents: Vec::new(),
             owners: node.owners.clone(),
-            can_store: false,
+            can_store: node.has_room,
         });
         actions.extend(task.apply(
             Default::default(),
@@ -64,6 +106,7 @@ impl World {
             content,
             Download {
                 cursor: Some(first),
+                is_window: true,
                 first_piece: first,
                 window_length: length,
                 ..Download::new(task, self.queue.now)
@@ -86,17 +129,10 @@ impl World {
             .get_mut(&content)?
             .held
             .remove_range(0..window.position.first_kept);
-        if !download.is_client_busy
-            && download
-                .cursor
-                .is_some_and(|piece| download.task.held().contains(piece))
-        {
-            download.is_client_busy = true;
-            let takes = node
-                .client_rate
-                .map_or(0, |rate| geometry.piece_length() * 1_000_000_000 / rate);
-            self.queue.after(takes, SimEvent::ClientRead(host, content));
-        }
+        let has_piece = download
+            .cursor
+            .is_some_and(|piece| download.task.held().contains(piece));
+        let starts_reading = has_piece && !std::mem::replace(&mut download.is_client_busy, true);
         let length = node
             .window_memory
             .claim(content.into(), WindowClaim::of(geometry, &window), u64::MAX)
@@ -104,7 +140,11 @@ impl World {
         let is_resized = std::mem::replace(&mut download.window_length, length) != length;
         let is_slow = window.position.has_slow_client;
         let is_news = std::mem::replace(&mut download.has_slow_client, is_slow) != is_slow;
-        for (_, exchange) in download.exchanges.clone() {
+        let exchanges = download.exchanges.clone();
+        if starts_reading {
+            self.begin_client_read(host, content, geometry.piece_length());
+        }
+        for (_, exchange) in exchanges {
             self.continue_read(exchange);
         }
         if is_resized {
@@ -114,6 +154,15 @@ impl World {
             self.frame(host, content, true);
         }
         Some(())
+    }
+
+    fn begin_client_read(&mut self, host: u32, content: ContentId, bytes: u64) {
+        let takes = self.nodes[host as usize]
+            .client_rate
+            .map_or(0, |rate| bytes * 1_000_000_000 / rate);
+        let written_at = self.write(host, if self.plan.has_containerd { bytes } else { 0 });
+        let at = written_at.unwrap_or(0).max(self.queue.now + takes);
+        self.queue.at(at, SimEvent::ClientRead(host, content));
     }
 
     /// The client has read one more piece.
@@ -162,6 +211,7 @@ impl World {
         }
         let downloads = self.nodes[host as usize].downloads.iter();
         let running: Vec<_> = downloads
+            .filter(|(_, it)| !it.is_window)
             .map(|(content, it)| (*content, it.cursor.unwrap_or(0)))
             .collect();
         for (content, first) in running {

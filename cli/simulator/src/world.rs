@@ -234,7 +234,7 @@ impl World {
         let todo = actions.into_iter();
         self.todo
             .extend(todo.map(|action| SimPendingWork::Task(host, content, action)));
-        if !self.nodes[host as usize].has_room {
+        if self.is_window(host, content) {
             self.todo.push_back(SimPendingWork::Window(host, content));
         }
     }

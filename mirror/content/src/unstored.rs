@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darner_mirror_download::pass_through::{PassThrough, PassThroughReason, has_enough_holders};
+use darner_mirror_download::pass_through::{PassThrough, PassThroughReason};
 use darner_mirror_download::{ClientKind, DownloadError, DownloadFailure};
 use darner_mirror_exchange::SMALL_CONTENT;
-use darner_mirror_exchange::download::SourceFailure;
+use darner_mirror_exchange::download::{SourceFailure, has_enough_holders};
 use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::PassedBlob;
 use darner_proto::hash_states::DigestChain;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_mirror_exchange::SMALL_CONTENT;
 use darner_mirror_exchange::download::{
-    DownloadEvent, DownloadState, SourceFailure, WindowPlan, WindowRole,
+    DownloadEvent, DownloadState, RuntimeLayer, SourceFailure, WindowPlan, WindowRole,
 };
 use darner_mirror_exchange::window_memory::WindowClaim;
 use darner_mirror_resolve::served_from::ServedFrom;
@@ -85,6 +85,7 @@ pub struct PassThrough {
     owners: Vec<Host>,
     signers: TrustedSigners,
     ingest: Option<RuntimeIngest>,
+    layer: RuntimeLayer,
     /// For the download of the next range.
     next_progress: Arc<DownloadProgress>,
     reader: Option<WindowReader>,
@@ -156,14 +157,20 @@ impl Downloads {
             ClusterCondition::Working | ClusterCondition::Doubtful => timeouts::FIND_HOLDERS,
         };
         let ingest = self.find_ingest(request.digest).await;
-        let found = timeout(find_timeout, find(&parts.swarm, &request, ingest.as_ref()))
-            .await
-            .unwrap_or_default();
         let owners = match (&request.scope, repository) {
             (DownloadScope::Node, _) => Vec::new(),
             (_, Some(repository)) => parts.swarm.owners_for(repository),
             (_, None) => parts.swarm.owners(),
         };
+        let layer = RuntimeLayer {
+            size: request.size,
+            is_backed: ingest.is_some(),
+            has_seed: request.scope.is_public()
+                && owners.iter().any(|owner| owner.role == Role::Seed),
+        };
+        let found = timeout(find_timeout, find(&parts.swarm, &request, layer))
+            .await
+            .unwrap_or_default();
         let lacks_room = matches!(
             request.reason,
             PassThroughReason::NoRoom | PassThroughReason::Conflict
@@ -178,6 +185,7 @@ impl Downloads {
         PassThrough {
             downloads: self.clone(),
             ingest,
+            layer,
             next_progress: request.new_progress(),
             request,
             ranges: ranges
@@ -217,27 +225,11 @@ impl PassThroughRequest {
     }
 }
 
-/// Whether a window is as good as a copy while no mirror holds the content. Small layers gain more by a prefetch.
-fn suits_first_rollout(request: &PassThroughRequest, ingest: Option<&RuntimeIngest>) -> bool {
-    request.size > SMALL_CONTENT && ingest.is_some()
-}
-
-/// Whether any window is as good as a copy, since nodes that fall behind can turn to these holders.
-pub fn has_enough_holders<'a>(holders: impl Iterator<Item = &'a Host>) -> bool {
-    holders.filter(|holder| holder.role == Role::Mirror).count() >= 2
-}
-
-async fn find(
-    swarm: &SwarmHandle,
-    request: &PassThroughRequest,
-    ingest: Option<&RuntimeIngest>,
-) -> Vec<Host> {
+async fn find(swarm: &SwarmHandle, request: &PassThroughRequest, layer: RuntimeLayer) -> Vec<Host> {
     let task = request.scope.task(&request.digest);
     let wanted = match (&request.scope, request.reason) {
         (DownloadScope::Node, _) => return Vec::new(),
-        (_, PassThroughReason::NoCopy) if !suits_first_rollout(request, ingest) => {
-            WantedNodes::KnownHolders
-        }
+        (_, PassThroughReason::NoCopy) if !layer.suits_first_rollout() => WantedNodes::KnownHolders,
         (_, PassThroughReason::Peek) => WantedNodes::Holders,
         _ => WantedNodes::HoldersAndDownloads,
     };
@@ -254,12 +246,8 @@ fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
 impl PassThrough {
     /// Whether a node with room can do without a copy.
     pub fn spares_copy(&self) -> bool {
-        if !suits_first_rollout(&self.request, self.ingest.as_ref()) {
-            return has_enough_holders(self.parents.iter().map(|parent| &parent.host));
-        }
-        !self.parents.is_empty()
-            || self.request.scope.is_public()
-                && self.owners.iter().any(|owner| owner.role == Role::Seed)
+        self.layer
+            .spares_copy(self.parents.iter().map(|parent| &parent.host))
     }
 
     /// Returns once a source of the first range is known to be alive.

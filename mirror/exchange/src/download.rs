@@ -53,7 +53,7 @@ use report::{ProgressReporter, ReportedStatus};
 pub use upstream::LaterRequests;
 use upstream::{OwnRead, UpstreamReader};
 use window::DownloadWindow;
-pub use window::{WindowExtent, WindowPlan, WindowRole};
+pub use window::{RuntimeLayer, WindowExtent, WindowPlan, WindowRole, has_enough_holders};
 
 /// A longer gap between two events means that this process was paused. The download's clock skips the rest: the silence of
 /// other nodes in that time is no evidence.

@@ -13,6 +13,7 @@
 //!
 //! Untrusted hashes are never used, since the bytes cannot wait for the whole digest: see [`sources`].
 
+mod choice;
 mod sources;
 
 use std::ops::Range;
@@ -25,6 +26,7 @@ use darner_proto::scheduler::Parent;
 use darner_proto::timeouts;
 
 use super::{DownloadAction, DownloadCore, DownloadEvent, DownloadState};
+pub use choice::{RuntimeLayer, has_enough_holders};
 use sources::WindowSources;
 
 /// A window that only takes pieces from holders. Enough for 10 Gbit/s at a round trip of 2 ms, and it stays in the CPU's cache.
