@@ -35,6 +35,7 @@ use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::RuntimeImages;
 use darner_proto::name::{RegistryName, Repository};
+use darner_service::beat;
 use darner_service::directory::holdings::ReportedHoldings;
 use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
@@ -175,7 +176,7 @@ impl RuntimeContent {
             }
             last_problem = problem;
             tokio::select! {
-                () = tokio::time::sleep(SCAN_INTERVAL) => {}
+                () = beat::sleep_within(SCAN_INTERVAL) => {}
                 () = self.passed_blob_arrived() => {}
                 () = self.confirmed.notified() => {}
                 () = shutdown.draining() => return,

@@ -16,6 +16,7 @@ use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_server::Scheduler as SchedulerRpc;
 use darner_proto::wire::swarms_server::Swarms as SwarmsRpc;
+use darner_service::beat;
 use darner_service::identity::{PeerCaller, PeerRole};
 use darner_service::own_address::{CallerAddresses, ColocatedRoles};
 use darner_service::shutdown::ProcessShutdown;
@@ -26,8 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::metrics::SchedulerMetrics;
 use crate::swarm::{
-    CATCH_UP_DELAY, CloseReason, IDLE_TICK, SchedulerAction, SchedulerEvent, SchedulerState,
-    SessionId, TICK,
+    CATCH_UP_DELAY, CloseReason, SchedulerAction, SchedulerEvent, SchedulerState, SessionId, TICK,
 };
 
 /// Messages from nodes that the state has not processed yet; when it is full, the streams wait.
@@ -219,26 +219,26 @@ struct SchedulerDriver {
 
 impl SchedulerDriver {
     async fn run(mut self, mut incoming: mpsc::Receiver<DriverInput>, shutdown: ProcessShutdown) {
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let mut slow = false;
+        let mut tick = std::pin::pin!(beat::sleep_within(TICK));
+        let mut was_idle = true;
         loop {
             let is_idle = self.swarm.is_idle();
-            if slow && !is_idle {
-                slow = false;
-                tick.reset();
+            if is_idle {
+                // Ticks are too rare to keep the metrics current.
+                self.metrics.set_totals(self.swarm.totals());
+            } else if was_idle {
+                tick.as_mut().reset(beat::within(TICK));
             }
+            was_idle = is_idle;
             let event = tokio::select! {
                 () = shutdown.draining() => break,
-                _ = tick.tick() => {
+                () = &mut tick => {
                     self.metrics.set_totals(self.swarm.totals());
                     let lag = std::mem::take(&mut self.lag);
                     self.apply(SchedulerEvent::Lagged(lag));
-                    if is_idle {
-                        slow = true;
-                        tick.reset_after(IDLE_TICK);
-                    }
-                    SchedulerEvent::Tick
+                    self.apply(SchedulerEvent::Tick);
+                    tick.as_mut().reset(beat::within(self.swarm.tick_interval()));
+                    continue;
                 }
                 () = tokio::time::sleep(CATCH_UP_DELAY), if self.swarm.is_behind() => SchedulerEvent::CatchUp,
                 received = incoming.recv() => match received {

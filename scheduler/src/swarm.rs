@@ -60,15 +60,15 @@ use trials::Trials;
 
 /// The interval between ticks, and so the resolution of all timers.
 pub const TICK: Duration = Duration::from_millis(100);
-/// The interval between ticks while only keep-alive timeouts can fire.
-pub const IDLE_TICK: Duration = Duration::from_millis(250);
+/// The longest interval between ticks. They go on while nothing is due, to notice a pause of the process.
+const IDLE_TICK: Duration = Duration::from_millis(1500);
 /// While [`SchedulerState::is_behind`], the driver sends [`SchedulerEvent::CatchUp`] after this long without
 /// another event.
 pub const CATCH_UP_DELAY: Duration = Duration::from_millis(1);
 /// Further nodes are refused, which bounds all per-node state.
 const MAX_HOSTS: usize = 20_000;
 /// A gap this long between ticks means that this process was paused, so keep-alive timers are reset.
-const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
+const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_millis(2500);
 /// An overloaded scheduler sees heartbeats late. It extends the keep-alive timeout by its lag, up to this limit.
 const MAX_LAG: Duration = Duration::from_secs(30);
 
@@ -230,6 +230,20 @@ impl SchedulerState {
     /// Whether ticks are needed only for keep-alive timeouts.
     pub fn is_idle(&self) -> bool {
         self.tasks.is_empty() && self.searches.is_empty()
+    }
+
+    /// The time from one tick to the next.
+    pub fn tick_interval(&self) -> Duration {
+        if !self.is_idle() {
+            return TICK;
+        }
+        let timeout_at = self
+            .hosts
+            .oldest_message()
+            .map(|at| at + timeouts::KEEP_ALIVE);
+        timeout_at.map_or(IDLE_TICK, |at| {
+            at.saturating_sub(self.now).clamp(TICK, IDLE_TICK)
+        })
     }
 
     /// Whether children are waiting to be sent their parents.

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
+use crate::beat;
 use crate::clock::now_ms;
 use crate::identity::{PeerCaller, ProcessIdentity};
 use crate::shutdown::ProcessShutdown;
@@ -87,13 +88,18 @@ impl GossipHandle {
         shutdown: &ProcessShutdown,
     ) -> Self {
         let (inputs, incoming) = mpsc::channel(MAX_INPUTS);
-        let epoch = now_ms();
+        let (now, epoch) = (beat::epoch().elapsed(), now_ms());
         let me = Member {
             id: options.id,
             generation: epoch,
             details: Some(options.details),
         };
-        let members = SwimMembers::new(Duration::ZERO, me, epoch, random());
+        let members = SwimMembers::new(
+            now,
+            me,
+            epoch.saturating_sub(now.as_millis() as u64),
+            random(),
+        );
         metrics.members(members.count());
         let (published, keepers) = watch::channel(members.keepers().to_vec());
         let gossip = Self {
@@ -103,7 +109,6 @@ impl GossipHandle {
         };
         let driver = GossipDriver {
             members,
-            started: Instant::now(),
             client: GossipClient::new(identity, metrics.clone()),
             in_flight: JoinSet::new(),
             published,
@@ -190,7 +195,6 @@ async fn reply_with_timeout<T>(answered: oneshot::Receiver<T>) -> Option<T> {
 
 struct GossipDriver {
     members: SwimMembers,
-    started: Instant,
     client: GossipClient,
     in_flight: JoinSet<Option<GossipInput>>,
     published: watch::Sender<Vec<Arc<Member>>>,
@@ -201,7 +205,7 @@ struct GossipDriver {
 impl GossipDriver {
     async fn run(mut self, mut incoming: mpsc::Receiver<GossipInput>) {
         loop {
-            let due = self.members.next_due().map(|due| self.started + due);
+            let due = self.members.next_due().map(|due| beat::epoch() + due);
             tokio::select! {
                 () = self.shutdown.draining() => break,
                 Some(input) = incoming.recv() => self.handle(input),
@@ -252,7 +256,7 @@ impl GossipDriver {
     /// Applies an event and carries out its actions. Packets for the member in `waiting` become its
     /// response.
     fn apply(&mut self, event: GossipEvent, mut waiting: Option<(&HostId, &mut Vec<Bytes>)>) {
-        let actions = self.members.apply(self.started.elapsed(), event);
+        let actions = self.members.apply(beat::epoch().elapsed(), event);
         for action in actions {
             match action {
                 GossipAction::Send { to, packet } => match &mut waiting {
@@ -292,7 +296,7 @@ impl GossipDriver {
 
     async fn leave(mut self) {
         self.in_flight.shutdown().await;
-        let now = self.started.elapsed();
+        let now = beat::epoch().elapsed();
         for action in self.members.apply(now, GossipEvent::Leave) {
             if let GossipAction::Send { to, packet } = action {
                 self.send(to, packet);

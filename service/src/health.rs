@@ -155,7 +155,7 @@ impl ProcessHealth {
                 gauge.set(i64::from(is_degraded));
             }
             publish(now).await;
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            crate::beat::sleep_within(REPORT_INTERVAL).await;
         }
     }
 

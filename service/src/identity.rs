@@ -300,10 +300,9 @@ impl ProcessIdentity {
     /// Closes connections whose certificates expire or are revoked, until the process drains.
     async fn close_untrusted(&self, shutdown: &ProcessShutdown) {
         let Some(inner) = &self.inner else { return };
-        let mut ticks = tokio::time::interval(SWEEP);
         loop {
             tokio::select! {
-                _ = ticks.tick() => inner.sweep(),
+                () = crate::beat::sleep_within(SWEEP) => inner.sweep(),
                 () = shutdown.draining() => return,
             };
         }

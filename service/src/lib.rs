@@ -7,6 +7,7 @@
 pub mod access;
 pub mod admin;
 pub mod backoff;
+pub mod beat;
 pub mod clock;
 pub mod cloud;
 pub mod config;

@@ -93,7 +93,7 @@ impl AdvertisedHost {
             return std::future::pending().await;
         };
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            crate::beat::sleep_within(CHECK_INTERVAL).await;
             let towards_manager = *self.towards_manager.borrow();
             if towards_manager.is_some_and(|ip| serves(wildcard, ip) && !is_lost(ip)) {
                 continue;

@@ -2,10 +2,11 @@
 //!
 //! The stores keep one reserve free together, and evict for it in one order: the quarantine, abandoned downloads,
 //! unverified files, the least recently used blobs, running downloads, irreplaceable blobs. [`super::reserve`] decides how
-//! much and how far. A thread measures the disk every second. It evicts no counted copy of an import: it only states
-//! the [`RoomDemand`], for which the node hands such copies over and releases them.
+//! much and how far. A thread measures the disk, and does so every second near the reserve. It evicts no counted copy of
+//! an import: it only states the [`RoomDemand`], for which the node hands such copies over and releases them.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,7 +20,9 @@ use super::ledger::{Ledger, footprint};
 use super::reserve::{DiskPressure, DiskReserve, EvictionScope, RoomDemand};
 use super::{StoreError, StoreInner};
 
-const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+const MEASURE_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(5);
+/// No disk fills faster, in bytes per second.
+const MAX_WRITE_RATE: u64 = 2 << 30;
 /// XFS frees the blocks of a removed file in the background.
 const FREEING_TIME: Duration = Duration::from_millis(50);
 
@@ -176,6 +179,22 @@ impl SharedDisk {
             .runtime_disk(space.total, self.reserve.room_for_runtime(space, evictable));
     }
 
+    /// The time until the next measurement, within which no disk can reach its reserve.
+    fn measure_interval(&self) -> Duration {
+        let room = |path: &PathBuf| {
+            disk::space(path).map_or(0, |space| {
+                space.free.saturating_sub(self.reserve.bytes(space))
+            })
+        };
+        let least = self
+            .runtime_folder
+            .get()
+            .map_or(u64::MAX, room)
+            .min(room(&self.path));
+        Duration::from_secs(least / MAX_WRITE_RATE)
+            .clamp(*MEASURE_INTERVALS.start(), *MEASURE_INTERVALS.end())
+    }
+
     /// Whether the runtime's own disk has less than the share to keep free.
     fn is_runtime_short(&self) -> bool {
         let (DiskReserve::KeepFree(_), Some(folder)) = (self.reserve, self.runtime_folder.get())
@@ -226,8 +245,10 @@ impl StoreInner {
 /// Runs until the disk's last store is closed.
 fn keep_reserve(disk: &Weak<SharedDisk>, stop: &Receiver<()>) {
     let (mut pressure, mut was_full) = (DiskPressure::default(), false);
-    while stop.recv_timeout(MEASURE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+    let mut interval = *MEASURE_INTERVALS.start();
+    while stop.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
         let Some(disk) = disk.upgrade() else { return };
+        interval = disk.measure_interval();
         // The stores report a directory that is missing.
         if disk.relieve(&mut pressure).is_err() {
             continue;

@@ -142,7 +142,6 @@ impl SwarmHandle {
             inventory,
             identity: identity.clone(),
             shutdown: shutdown.clone(),
-            epoch: Instant::now(),
         };
         shutdown.spawn(driver.run(schedulers, incoming));
         (swarm, new_leases)
@@ -234,8 +233,6 @@ struct SwarmDriver {
     inventory: InventoryCallbacks,
     identity: ProcessIdentity,
     shutdown: ProcessShutdown,
-    /// When the driver started.
-    epoch: Instant,
 }
 
 struct SchedulerConnection {
@@ -365,7 +362,6 @@ impl SwarmDriver {
                     host: self.swarm.me.clone(),
                     sending: self.inventory.sending.clone(),
                     connector: self.connector(&scheduler),
-                    epoch: self.epoch,
                     duplicate_id: self.swarm.duplicate_id.clone(),
                 };
                 self.shutdown.spawn(link::run(

@@ -12,11 +12,12 @@ use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
 use darner_service::backoff::Pauses;
+use darner_service::beat;
 use darner_service::identity::Connector;
 use darner_service::own_address::AdvertisedHost;
 use darner_service::telemetry::with_causes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -64,8 +65,6 @@ pub(super) struct LinkLocalNode {
     /// Runs of pieces being sent now, and the bytes of pieces sent so far.
     pub(super) sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
     pub(super) connector: Connector,
-    /// The start of the heartbeat schedule, so that heartbeats to all schedulers are due at the same moments.
-    pub(super) epoch: Instant,
     pub(super) duplicate_id: DuplicateIdReport,
 }
 
@@ -89,14 +88,6 @@ impl HeartbeatSource<'_> {
             return (NodeMessage::Heartbeat, next);
         }
         (NodeMessage::Load(Load { busy, sent_bytes }), next)
-    }
-
-    /// The next multiple of `period` since the epoch, so that the node wakes once for all schedulers.
-    fn next(&self, period: Duration) -> Instant {
-        let passed = self.node.epoch.elapsed().as_nanos();
-        let into = passed % period.as_nanos();
-        // Less than a period.
-        Instant::now() + period - Duration::from_nanos(u64::try_from(into).unwrap_or(0))
     }
 }
 
@@ -206,14 +197,14 @@ async fn run_session(
         node: me,
         reported_bytes: (me.sending)().1,
     };
-    let mut heartbeat = std::pin::pin!(sleep_until(heartbeats.next(HEARTBEAT)));
+    let mut heartbeat = std::pin::pin!(beat::sleep_within(HEARTBEAT));
     loop {
         let message = tokio::select! {
             message = incoming.message() => message.map_err(SchedulerSessionError::Broken)?,
             () = &mut heartbeat => {
-                let (beat, next) = heartbeats.beat();
-                heartbeat.as_mut().reset(heartbeats.next(next));
-                if outgoing.try_send(beat).is_err() {
+                let (message, next) = heartbeats.beat();
+                heartbeat.as_mut().reset(beat::within(next));
+                if outgoing.try_send(message).is_err() {
                     return Err(SchedulerSessionError::Overrun);
                 }
                 continue;

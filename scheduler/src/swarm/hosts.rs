@@ -270,6 +270,11 @@ impl Hosts {
         silent.map(|node| node.session).collect()
     }
 
+    /// When the node that has been silent longest was last heard.
+    pub(super) fn oldest_message(&self) -> Option<Duration> {
+        self.live().map(|node| node.last_message_at).min()
+    }
+
     pub(super) fn reset_keep_alives(&mut self, now: Duration) {
         for node in self.slots.iter_mut().flatten() {
             node.last_message_at = now;

@@ -353,6 +353,21 @@ fn only_a_node_without_heartbeats_times_out() {
 }
 
 #[test]
+fn an_idle_scheduler_ticks_rarely_and_times_out_a_node_as_soon() {
+    let mut cluster = Cluster::of(&[], &["m-1"]);
+    let (began, mut ticks) = (cluster.now, 0);
+    while cluster.closed.is_empty() {
+        cluster.now += cluster.swarm.tick_interval();
+        cluster.apply(SchedulerEvent::Tick);
+        ticks += 1;
+    }
+    assert!(
+        ticks <= 4 && cluster.now - began <= timeouts::KEEP_ALIVE + TICK,
+        "{ticks} ticks"
+    );
+}
+
+#[test]
 fn lag_extends_the_keep_alive_timeout() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2"]);
     let silent = cluster.nodes.remove("m-2").expect("connected");

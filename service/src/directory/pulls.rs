@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use super::holdings::random_delay;
 use super::session::with_timeout;
 use super::sites::{SiteReports, SitesSource};
+use crate::beat;
 use crate::clock::now_ms;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -99,7 +100,7 @@ impl<'a> PullsReporter<'a> {
     /// Reports until the future is dropped.
     pub(super) async fn report(&mut self) {
         loop {
-            sleep(INTERVAL).await;
+            beat::sleep_within(INTERVAL).await;
             match self.send().await {
                 Ok(_) => {}
                 // A manager of an earlier version.

@@ -52,7 +52,9 @@ pub use super::node::rank;
 use super::node::{GossipNode, PacketCodec};
 use effects::{Effects, MemberChange, ScheduledTimer, TimerKind};
 use packet::Packet;
-use timing::{SMALL_CLUSTER, config, foca, suspicion_time, update_interval, with_slow_pings};
+use timing::{
+    SMALL_CLUSTER, config, foca, on_beat, suspicion_time, update_interval, with_slow_pings,
+};
 
 /// How many members act as schedulers. Enough that several can fail at once, few enough that every
 /// member can connect to all of them.
@@ -362,7 +364,7 @@ impl SwimMembers {
         self.scheduled += 1;
         let number = self.scheduled;
         self.timers.push(Reverse(ScheduledTimer {
-            at,
+            at: on_beat(&timer_kind, at),
             number,
             timer_kind,
         }));
@@ -774,7 +776,7 @@ impl SwimMembers {
         };
         effects.timers.push((every, TimerKind::Heartbeat));
         // An update was sent there, which serves as a heartbeat.
-        if now < self.last_heartbeat + every {
+        if now < on_beat(&TimerKind::Heartbeat, self.last_heartbeat + every) {
             return;
         }
         self.last_heartbeat = now;

@@ -63,7 +63,7 @@ impl ProcessIdentity {
         let files = Arc::new(files);
         let mut last_error = String::new();
         loop {
-            tokio::time::sleep(READ_INTERVAL).await;
+            crate::beat::sleep_within(READ_INTERVAL).await;
             let read = files.clone();
             let found = match tokio::task::spawn_blocking(move || self::read(&read)).await {
                 Ok(found) => found,

@@ -85,6 +85,11 @@ pub(crate) struct PullGrouping {
 }
 
 impl PullGrouping {
+    /// Whether no pull is running or can be continued.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pulls.is_empty()
+    }
+
     pub(crate) fn begin(&mut self, now: u64, start: RequestStart<'_>) -> RequestSummary {
         let find = |fit| {
             self.pulls

@@ -28,12 +28,14 @@ use darner_proto::pulls::{
     ByteSource, HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullOutcome, PullRecord, PullsReport,
     SourceBytes, WaitCause,
 };
+use darner_service::beat;
 use darner_service::clock::now_ms;
 use darner_service::directory::pulls::PullsSource;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
 use parking_lot::Mutex;
+use tokio::time::timeout_at;
 
 use grouping::{EndedPull, ManifestListing, PullGrouping};
 pub use meter::PreheatedContent;
@@ -48,6 +50,8 @@ use unpack::UnpackMetrics;
 /// The name in the log filter.
 const LOG_TARGET: &str = "pull";
 const TICK: Duration = Duration::from_secs(1);
+/// Without pulls, the process wakes this often anyway.
+const IDLE_TICK: Duration = Duration::from_millis(1500);
 
 /// Clones share the records.
 #[derive(Debug, Clone)]
@@ -129,7 +133,7 @@ impl PullRecorder {
         let mut threads = ThreadSampler::default();
         // The start of the process delays no pull.
         threads.sample();
-        while tokio::time::timeout(TICK, shutdown.draining())
+        while timeout_at(beat::within(self.tick()), shutdown.draining())
             .await
             .is_err()
         {
@@ -140,6 +144,14 @@ impl PullRecorder {
         }
         self.end_idle_pulls();
         self.log_ended();
+    }
+
+    fn tick(&self) -> Duration {
+        if self.0.state.lock().grouping.is_empty() {
+            IDLE_TICK
+        } else {
+            TICK
+        }
     }
 
     /// A function that reports a lack of CPU time.

@@ -15,11 +15,14 @@ use crate::gossip::node::{GossipNode, PacketCodec};
 
 /// Each member pings one other this often.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
+const BEAT: Duration = Duration::from_millis(500);
+/// A timer moves towards the beat before it by this much at a time, so that a ping keeps nearly all of its time.
+const MAX_SHORTENING: Duration = Duration::from_millis(25);
 /// Slow pings are this much rarer, and have this much more time. The heartbeat along the ring still detects failures.
 const SLOW_PINGS: u32 = 5;
 /// After this time without an answer, other members are asked to ping. It includes making a new
 /// connection.
-const PROBE_RTT: Duration = Duration::from_millis(400);
+const PROBE_RTT: Duration = Duration::from_millis(500);
 /// How many other members are asked to ping.
 const INDIRECT_PROBES: usize = 3;
 /// Time for a suspect to refute the suspicion: the report has to reach it, and its answer to come back.
@@ -77,6 +80,18 @@ pub(super) fn with_slow_pings(timer_kind: &TimerKind, after: Duration) -> Durati
             after * SLOW_PINGS
         }
         _ => after,
+    }
+}
+
+/// When a timer fires that is due `at`. Those of an idle member fire on the process's [beats](crate::beat), and so together.
+pub(super) fn on_beat(timer_kind: &TimerKind, at: Duration) -> Duration {
+    match timer_kind {
+        TimerKind::Heartbeat
+        | TimerKind::Protocol(Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. }) => {
+            let past_beat = Duration::from_nanos((at.as_nanos() % BEAT.as_nanos()) as u64);
+            at - past_beat.min(MAX_SHORTENING)
+        }
+        _ => at,
     }
 }
 

@@ -1,0 +1,63 @@
+//! Common moments for periodic work, so that the process wakes once for all of it.
+//!
+//! A timer costs two or three wake-ups, however little its task does. So periodic tasks end their pauses a little early, on a
+//! *beat*: a multiple of one of a few intervals since the start of the process.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use tokio::time::{self, Sleep};
+
+/// Each is a multiple of the next. The first is the interval of an idle node's heartbeats to its schedulers.
+const INTERVALS: [Duration; 3] = [
+    Duration::from_millis(1500),
+    Duration::from_millis(500),
+    Duration::from_millis(100),
+];
+
+/// The first beat.
+pub fn epoch() -> Instant {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    *EPOCH
+}
+
+/// The last beat that is at most `pause` away.
+pub fn within(pause: Duration) -> time::Instant {
+    let now = time::Instant::now();
+    now + shortened(now.into_std().saturating_duration_since(epoch()), pause)
+}
+
+/// Sleeps until [`within`].
+pub fn sleep_within(pause: Duration) -> Sleep {
+    time::sleep_until(within(pause))
+}
+
+fn shortened(now: Duration, pause: Duration) -> Duration {
+    let interval = INTERVALS.into_iter().find(|interval| *interval <= pause);
+    let past_beat = interval.map_or(0, |interval| (now + pause).as_nanos() % interval.as_nanos());
+    pause - Duration::from_nanos(past_beat as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_ends_on_a_beat_and_is_neither_longer_nor_empty() {
+        for (pause, interval) in [
+            (100, 100),
+            (1000, 500),
+            (1500, 1500),
+            (2000, 1500),
+            (5000, 1500),
+            (20, 1),
+        ] {
+            for now in (0..4000).step_by(37) {
+                let shortened = shortened(Duration::from_millis(now), Duration::from_millis(pause))
+                    .as_millis() as u64;
+                assert_eq!((now + shortened) % interval, 0);
+                assert!((pause - interval + 1..=pause).contains(&shortened));
+            }
+        }
+    }
+}
