@@ -242,11 +242,12 @@ impl Ledger {
         self.blobs.keys().copied().collect()
     }
 
-    /// The first `count` blobs whose digests are greater than `after`, in order.
+    /// The first `count` blobs in the store's own files whose digests are greater than `after`, in order.
     pub(super) fn following(&self, after: Option<&Digest>, count: usize) -> Vec<Digest> {
         let mut first = BTreeSet::new();
-        for digest in self.blobs.keys() {
-            if after.is_some_and(|after| digest <= after) {
+        for (digest, blob) in &self.blobs {
+            if !matches!(blob.file, BlobFile::Own(_)) || after.is_some_and(|after| digest <= after)
+            {
                 continue;
             }
             first.insert(*digest);

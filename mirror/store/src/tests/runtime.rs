@@ -56,3 +56,14 @@ async fn restart_forgets_runtime_files() {
     drop(store);
     assert_eq!(open(&path).unwrap().keys(), [own]);
 }
+
+#[tokio::test]
+async fn the_scrub_leaves_out_runtime_files() {
+    let fixture = fixture(4 * MIB);
+    let store = &fixture.store;
+    let (own, shared) = (put(store, 10, 1).await, put(store, 10, 2).await);
+    store
+        .take_from_runtime(&shared, &outside(&fixture, &bytes(10, 2)))
+        .unwrap();
+    assert_eq!(store.inner.ledger.lock().following(None, 9), [own]);
+}
