@@ -94,8 +94,19 @@ impl SchedulerState {
         }
         let holders = self.inventory.holders(id);
         let random = mix(child.0, task.overlay.len() as u64);
-        let holders = holders.sample(random, HOLDERS_CONSIDERED);
-        let holders = holders.filter_map(|holder| self.hosts.get(holder));
+        // One seed is always linked, since the mirrors may have only hashes that the child does not trust.
+        let seed = self
+            .hosts
+            .seeds(task.size)
+            .map(ConnectedNode::session)
+            .find(|seed| holders.contains(*seed));
+        let others = holders
+            .sample(random, HOLDERS_CONSIDERED)
+            .filter(|holder| Some(*holder) != seed);
+        let holders = seed
+            .into_iter()
+            .chain(others)
+            .filter_map(|holder| self.hosts.get(holder));
         let mut holders: Vec<_> = holders
             .filter(|holder| !task.overlay.contains(&holder.overlay_node))
             .map(|holder| {
@@ -105,7 +116,7 @@ impl SchedulerState {
                 )
             })
             .collect();
-        holders.sort_by_key(|(distance, _)| *distance);
+        holders.sort_by_key(|(distance, holder)| (Some(*holder) != seed, *distance));
         holders.truncate(count);
         for (_, holder) in &holders {
             self.link(id, *holder);

@@ -216,3 +216,24 @@ fn a_conflicting_size_is_refused_until_it_has_a_majority() {
     let lease = cluster.lease("s-1").expect("leased again");
     assert_eq!((lease.size, lease.ranges), (11 * PIECE, vec![0..11]));
 }
+
+#[test]
+fn a_seed_is_a_parent_however_many_mirrors_hold_the_content() {
+    let holders: Vec<_> = (0..200).map(|number| format!("m-{number}")).collect();
+    let names: Vec<_> = holders
+        .iter()
+        .map(String::as_str)
+        .chain(["child"])
+        .collect();
+    let mut cluster = Cluster::of(&["s-1"], &names);
+    for holder in holders.iter().map(String::as_str).chain(["s-1"]) {
+        cluster.list(holder, &[task()]);
+    }
+    cluster.join("child", join(10, &[]));
+    assert!(
+        cluster
+            .parents("child")
+            .expect("sent")
+            .contains(&"s-1".to_owned())
+    );
+}
