@@ -50,6 +50,13 @@ pub const CHILD: &str = "darner-child";
 pub const BACKGROUND: &str = "darner-patient";
 /// Request header for pieces of a short range that a client waits for: the parent serves them first.
 pub const URGENT: &str = "darner-urgent";
+/// Request header: the child downloads into a window, and so needs its pieces soon.
+pub const WINDOW: &str = "darner-window";
+/// Request header for availability: a mirror that lacks the piece hashes of complete content does not compute them, and
+/// announces the pieces alone. Versions up to 0.4.0 ignore it.
+pub const KNOWN_HASHES: &str = "darner-known-hashes";
+/// Request header for availability: the child holds the content. A seed that lacks it fetches it from there, and signs its hashes.
+pub const SIGN: &str = "darner-sign";
 /// Response header with status 503: milliseconds after which to retry.
 pub const BUSY_FOR: &str = "darner-busy-for-ms";
 /// Response header: bytes that the peer holds of the content it was asked to hold.

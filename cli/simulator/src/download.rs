@@ -179,7 +179,7 @@ impl World {
     /// Does what a task has decided.
     pub(crate) fn do_task(&mut self, host: u32, content: ContentId, action: DownloadAction) {
         match action {
-            DownloadAction::Subscribe(parent) => {
+            DownloadAction::Subscribe(parent) | DownloadAction::RequestHashes(parent) => {
                 if let Some(parent) = self.number_of(&parent.id) {
                     self.follow(host, parent, content);
                 }

@@ -41,7 +41,10 @@ impl World {
         for (index, _) in &exchange.want {
             super::offer::extend(&mut want, *index);
         }
-        let child = UploadChildId(u64::from(exchange.child));
+        let (child, is_window) = (
+            UploadChildId(u64::from(exchange.child)),
+            self.is_window(exchange.child, content),
+        );
         let SimNode {
             uploader, offers, ..
         } = &mut self.nodes[parent as usize];
@@ -52,6 +55,7 @@ impl World {
             request: id.number(),
             child,
             priority: Priority::Awaited,
+            is_window,
             holding: holding(&self.contents[usize::from(content)], offer),
             want: &want,
         };
@@ -62,6 +66,7 @@ impl World {
 
     /// Tells the uploads state machine of a new child or, with `None`, of new pieces.
     pub(crate) fn upload_followed(&mut self, host: u32, content: ContentId, new: Option<u32>) {
+        let is_window = new.is_some_and(|child| self.is_window(child, content));
         let SimNode {
             uploader, offers, ..
         } = &mut self.nodes[host as usize];
@@ -71,7 +76,11 @@ impl World {
         let holding = holding(&self.contents[usize::from(content)], offer);
         let child = new.map(|child| UploadChildId(u64::from(child)));
         let followed = match child {
-            Some(child) => Upload::Watched { child, holding },
+            Some(child) => Upload::Watched {
+                child,
+                is_window,
+                holding,
+            },
             None => Upload::Has(holding),
         };
         let now = Duration::from_nanos(self.queue.now);

@@ -253,6 +253,38 @@ mod tests {
         }
     }
 
+    /// The median time with containerd, over that of nodes that only store.
+    fn over_stores(flags: &str) -> f64 {
+        let seconds = |runtime| {
+            number(
+                &run(&format!("--in-order --seeds 2 {flags} {runtime}")),
+                "/completion_s/p50",
+            )
+        };
+        seconds("--containerd") / seconds("")
+    }
+
+    #[test]
+    fn windows_keep_up_with_stores_if_nodes_start_late_or_send_slowly() {
+        for (flags, most) in [
+            ("--peers 12 --join 2750ms", 1.25),
+            ("--peers 20 --fault slow=20%*0.1", 1.4),
+        ] {
+            let ratio = over_stores(&format!("--size 550MB {flags}"));
+            assert!(ratio <= most, "{flags}: {ratio}");
+        }
+    }
+
+    #[test]
+    fn only_a_node_that_stores_beside_containerd_pays_for_two_writes() {
+        let flags = "--peers 1 --size 100MB --store 50MB/s";
+        let (behind_seed, alone) = (
+            over_stores(flags),
+            over_stores(&format!("{flags} --private")),
+        );
+        assert!(behind_seed < 1.1 && alone > 1.9, "{behind_seed}, {alone}");
+    }
+
     #[test]
     fn a_slow_client_holds_up_no_other_node_and_costs_one_copy_at_most() {
         for (runtime, most) in [("", 2.1), ("--containerd", 1.1)] {

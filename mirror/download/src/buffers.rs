@@ -1,16 +1,20 @@
 //! The node's memory for incoming pieces. It is bounded, so that a node receives no faster than it can hash and write.
-//! Buffers are reused, because the page faults of fresh memory cost more than filling it.
+//!
+//! While downloads run, buffers are reused, because the page faults of fresh memory cost more than filling it. After the last
+//! download they are unmapped. They bypass the allocator, which returns freed memory only while the process is busy.
 
 mod reservation;
 
+use std::alloc::{Layout, handle_alloc_error};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use darner_mirror_exchange::window_memory::{MAX_WINDOW_MEMORY, WindowShares};
 use darner_mirror_limits::upstream::{MAX_PARALLEL_READS, SMALL_BLOB};
 use darner_proto::geometry::{MAX_PIECE_LENGTH, MIN_PIECE_LENGTH};
 use darner_service::metrics::MetricsRegistry;
-use parking_lot::{Mutex, MutexGuard};
+use memmap2::MmapMut;
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -24,8 +28,6 @@ const MAX_WITH_WINDOWS: u64 = 72 << 20;
 const MAX_OF_LARGE_BLOBS: u64 = 56 << 20;
 /// The part of that for long pieces. Otherwise one huge, slow file could block every other large download.
 const MAX_OF_LONG_PIECES: u64 = 3 * MAX_PIECE_LENGTH;
-/// Memory that an idle pool keeps.
-const MAX_FREE: u64 = 8 << 20;
 /// The accounting unit: every buffer's capacity is a multiple of it.
 const UNIT: u64 = MIN_PIECE_LENGTH;
 /// Larger pieces count as long.
@@ -50,8 +52,25 @@ struct PieceBufferPool {
     windows: Mutex<WindowShares>,
     of_large_blobs: Arc<Semaphore>,
     of_long_pieces: Arc<Semaphore>,
-    free: Mutex<Vec<Vec<u8>>>,
+    free: Mutex<FreeBuffers>,
     in_use: Gauge,
+}
+
+#[derive(Debug, Default)]
+struct FreeBuffers {
+    /// The most recently used last.
+    maps: Vec<MmapMut>,
+    downloads: usize,
+}
+
+/// The pool keeps its unused buffers while one of these exists.
+#[derive(Debug)]
+pub(crate) struct BufferReuse(Arc<PieceBufferPool>);
+
+impl Drop for BufferReuse {
+    fn drop(&mut self) {
+        self.0.change_free(|free| free.downloads -= 1);
+    }
 }
 
 impl Buffers {
@@ -74,6 +93,12 @@ impl Buffers {
             free: Mutex::default(),
             in_use,
         }))
+    }
+
+    /// For the time of a download.
+    pub(crate) fn reuse(&self) -> BufferReuse {
+        self.0.change_free(|free| free.downloads += 1);
+        BufferReuse(self.0.clone())
     }
 
     /// An empty buffer for `length` bytes of a blob of `size` bytes; waits until memory is available. To avoid deadlock, the
@@ -106,9 +131,9 @@ impl Buffers {
         let units = units_of(length);
         let held = i64::try_from(units * UNIT).unwrap_or(i64::MAX);
         self.0.in_use.inc_by(held);
-        let bytes = self.0.reuse((units * UNIT).max(length as u64));
         Buffer {
-            bytes,
+            map: Some(self.0.map(length.max((units * UNIT) as usize))),
+            filled: 0,
             held,
             pool: self.0.clone(),
             _permits: permits,
@@ -121,45 +146,47 @@ fn units_of(length: usize) -> u64 {
 }
 
 impl PieceBufferPool {
-    fn free(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.free.lock()
-    }
-
-    /// Drops idle buffers over the budget. While pieces arrive, all unused memory may stay pooled: freeing and
-    /// reallocating it would cost more and briefly double the memory.
-    fn trim(&self, free: &mut Vec<Vec<u8>>) {
+    /// Applies `change`, and then unmaps the buffers over the budget.
+    fn change_free<T>(&self, change: impl FnOnce(&mut FreeBuffers) -> T) -> T {
+        let mut free = self.free.lock();
+        let result = change(&mut free);
         let in_use = u64::try_from(self.in_use.get()).unwrap_or(0);
-        let budget = match in_use {
-            0 => MAX_FREE,
-            in_use => MAX_MEMORY.saturating_sub(in_use),
+        let budget = if free.downloads == 0 {
+            0
+        } else {
+            MAX_MEMORY.saturating_sub(in_use)
         };
-        let mut left = budget;
-        let fits = |buffer: &Vec<u8>| {
-            let after = left.checked_sub(buffer.capacity() as u64);
-            left = after.unwrap_or(0);
-            after.is_some()
-        };
-        // Keep the most recently used.
-        let kept = free.iter().rev().map(fits).take_while(|fits| *fits).count();
-        free.drain(..free.len() - kept);
+        let totals = free.maps.iter().rev().scan(0, |total, map| {
+            *total += map.len() as u64;
+            Some(*total)
+        });
+        let excess = free.maps.len() - totals.take_while(|total| *total <= budget).count();
+        let unmapped: Vec<_> = free.maps.drain(..excess).collect();
+        // Unmapping interrupts other cores, which must not wait for the lock meanwhile.
+        drop(free);
+        drop(unmapped);
+        result
     }
 
-    fn reuse(&self, capacity: u64) -> Vec<u8> {
-        let capacity = usize::try_from(capacity).unwrap_or(usize::MAX);
-        let mut free = self.free();
-        // The one that was used last is the likeliest to be in the processor's cache.
-        let fits = free.iter().rposition(|one| one.capacity() == capacity);
-        let used = fits.map(|at| free.remove(at));
-        self.trim(&mut free);
-        drop(free);
-        used.unwrap_or_else(|| Vec::with_capacity(capacity))
+    fn map(&self, capacity: usize) -> MmapMut {
+        let used = self.change_free(|free| {
+            // The one that was used last is the likeliest to be in the CPU's cache.
+            let at = free.maps.iter().rposition(|map| map.len() == capacity)?;
+            Some(free.maps.remove(at))
+        });
+        used.or_else(|| MmapMut::map_anon(capacity).ok())
+            .unwrap_or_else(|| {
+                handle_alloc_error(Layout::array::<u8>(capacity).unwrap_or(Layout::new::<u8>()))
+            })
     }
 }
 
 /// A piece being received.
 #[derive(Debug)]
 pub struct Buffer {
-    bytes: Vec<u8>,
+    /// `None` only while it is dropped.
+    map: Option<MmapMut>,
+    filled: usize,
     held: i64,
     pool: Arc<PieceBufferPool>,
     _permits: Vec<OwnedSemaphorePermit>,
@@ -167,17 +194,23 @@ pub struct Buffer {
 
 impl Buffer {
     pub(crate) fn len(&self) -> usize {
-        self.bytes.len()
+        self.filled
     }
 
     pub fn extend(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
+        let length = self.filled + bytes.len();
+        self.room(length).copy_from_slice(bytes);
+        self.filled = length;
     }
 
-    /// The writable space, up to a total of `length` bytes.
-    pub(crate) fn room(&mut self, length: usize) -> impl BufMut {
-        let left = length.saturating_sub(self.bytes.len());
-        (&mut self.bytes).limit(left)
+    /// The writable space, up to a total of `length` bytes. It holds bytes of earlier pieces.
+    pub(crate) fn room(&mut self, length: usize) -> &mut [u8] {
+        &mut self.map.as_deref_mut().unwrap_or_default()[self.filled..length]
+    }
+
+    /// Shortens the buffer, or adds what has been written to its [room](Self::room).
+    pub(crate) fn set_len(&mut self, length: usize) {
+        self.filled = length;
     }
 
     /// Makes the bytes shareable. The memory returns to the pool when the last clone is dropped.
@@ -188,24 +221,22 @@ impl Buffer {
 
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes
+        &self.map.as_deref().unwrap_or_default()[..self.filled]
     }
 }
 
-impl AsMut<Vec<u8>> for Buffer {
-    fn as_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.bytes
+impl AsMut<[u8]> for Buffer {
+    fn as_mut(&mut self) -> &mut [u8] {
+        &mut self.map.as_deref_mut().unwrap_or_default()[..self.filled]
     }
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let mut bytes = std::mem::take(&mut self.bytes);
-        let mut free = self.pool.free();
-        self.pool.in_use.dec_by(self.held);
-        bytes.clear();
-        free.push(bytes);
-        self.pool.trim(&mut free);
+        self.pool.change_free(|free| {
+            self.pool.in_use.dec_by(self.held);
+            free.maps.extend(self.map.take());
+        });
     }
 }
 
@@ -227,7 +258,7 @@ mod tests {
     #[tokio::test]
     async fn memory_is_bounded_and_used_again() {
         let buffers = Buffers::new(&MetricsRegistry::default());
-        let mut taken = Vec::new();
+        let (download, mut taken) = (buffers.reuse(), Vec::new());
         for _ in 0..MAX_MEMORY / UNIT {
             taken.push(buffers.take(100, SMALL_BLOB).await.freeze());
         }
@@ -241,7 +272,9 @@ mod tests {
         assert_eq!(another.await, 0);
         drop(taken);
         assert_eq!(buffers.0.in_use.get(), 0);
-        assert_eq!(buffers.0.free().len() as u64, MAX_FREE / UNIT);
+        assert_eq!(buffers.0.free.lock().maps.len() as u64, MAX_MEMORY / UNIT);
+        drop(download);
+        assert!(buffers.0.free.lock().maps.is_empty());
     }
 
     #[tokio::test]
@@ -310,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_used_buffer_is_empty_and_an_idle_pool_keeps_no_long_one() {
+    async fn a_used_buffer_is_empty_and_an_idle_pool_keeps_none() {
         let buffers = Buffers::new(&MetricsRegistry::default());
         let before = units(&buffers);
         let mut large = buffers.take(9 << 20, 1 << 40).await;
@@ -321,7 +354,8 @@ mod tests {
             (&b"abc"[..], taken)
         );
         drop(large);
-        assert!(buffers.0.free().is_empty());
+        assert!(buffers.0.free.lock().maps.is_empty());
+        let _download = buffers.reuse();
         let mut small = buffers.take(10, SMALL_BLOB).await;
         small.extend(b"abc");
         drop(small);

@@ -22,7 +22,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use crate::DownloadScope;
-use crate::buffers::{Buffer, Buffers};
+use crate::buffers::{Buffer, BufferReuse, Buffers};
 use crate::intake::UpstreamIntake;
 use crate::members::SwarmMembers;
 use crate::metrics::DownloadMetrics;
@@ -53,6 +53,7 @@ pub(crate) struct DownloadContext {
     pub(crate) swarm: SwarmHandle,
     pub(crate) peers: Peers,
     pub(crate) buffers: Buffers,
+    pub(crate) _buffer_reuse: BufferReuse,
     pub(crate) bandwidth: Bandwidth,
     /// Whether a client waits for this download, here or at a child.
     pub(crate) priority: SharedPriority,

@@ -13,6 +13,7 @@ use darner_mirror_exchange::download::{
 };
 use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::StoreError;
+use darner_mirror_swarm::peers::WantedHashes;
 use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
@@ -20,13 +21,14 @@ use darner_proto::name::RegistryName;
 use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
+use darner_service::beat;
 use darner_service::traces::{self, TraceParent, TraceSpan};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{DownloadContext, repositories};
 use crate::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use crate::{DownloadScope, fetch, read, restore};
+use crate::{DownloadScope, fetch, read, restore, seed_signature};
 pub(crate) use in_window::{WindowDriver, run_in_window};
 
 /// The resolution of a download's timers.
@@ -52,6 +54,8 @@ pub(crate) struct DownloadStart {
     pub(crate) lease: Option<(HostId, Lease)>,
     /// Read from upstream only, because the previous attempt had a digest mismatch.
     pub(crate) clean: bool,
+    /// See [`DownloadState::prefer_parent`].
+    pub(crate) preferred_parent: Option<HostId>,
 }
 
 /// The time for which the process has been running since a download began.
@@ -130,6 +134,9 @@ pub(crate) async fn run(
     context
         .report(SessionInput::Leave(context.task, reported))
         .await;
+    if reported == Outcome::Complete && shared.partial.has_untrusted_hashes() {
+        seed_signature::request(&context, &origins);
+    }
     origins
 }
 
@@ -216,6 +223,9 @@ async fn download(
     };
     let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
     driver.restore(shared, restoring);
+    if let Some(parent) = start_params.preferred_parent {
+        driver.state.prefer_parent(parent);
+    }
     driver.update_later_requests().await;
     let (scheduler_events, reads_alone) = match context.scope {
         DownloadScope::Node => (mpsc::channel(1).1, true),
@@ -245,7 +255,7 @@ async fn drive(
     } = inbox;
     let context = driver.context.clone();
     let mut clock = RunningTime::start();
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
     let mut cancelled = std::pin::pin!(context.shutdown.cancelled());
     let ended = loop {
         let now = clock.now();
@@ -272,7 +282,8 @@ async fn drive(
             }
             Some(event) = events.recv() => event,
             Some(ended) = stops.recv() => break Err(ended),
-            _ = tick.tick() => {
+            () = &mut tick => {
+                tick.as_mut().reset(beat::within(TICK));
                 // What was received stays on disk for the next start.
                 if context.shutdown.is_draining()
                     && !driver.state.has_readers()
@@ -445,20 +456,8 @@ impl DownloadDriver {
     async fn carry_out(&mut self, action: DownloadAction) -> Option<Result<(), DownloadFailure>> {
         let context = self.context.clone();
         match action {
-            DownloadAction::Subscribe(parent) => {
-                let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
-                let origins = self.state.origins().to_vec();
-                let trace = self.span_of(&parent);
-                let priority = if self.state.awaits_all() {
-                    Priority::Awaited
-                } else {
-                    Priority::Background
-                };
-                self.spawn(
-                    stop,
-                    trace.scope(fetch::subscribe(context, parent, origins, priority)),
-                );
-            }
+            DownloadAction::Subscribe(parent) => self.subscribe(parent, WantedHashes::Known),
+            DownloadAction::RequestHashes(parent) => self.subscribe(parent, WantedHashes::Computed),
             DownloadAction::Unsubscribe(parent) => {
                 self.parent_spans.remove(&parent);
                 cancel(&mut self.links, &parent);
@@ -528,6 +527,21 @@ impl DownloadDriver {
             DownloadAction::Fail(failure) => return Some(Err(DownloadFailure::Source(failure))),
         }
         None
+    }
+
+    fn subscribe(&mut self, parent: Host, hashes: WantedHashes) {
+        let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
+        let (context, origins) = (self.context.clone(), self.state.origins().to_vec());
+        let trace = self.span_of(&parent);
+        let priority = if self.state.awaits_all() {
+            Priority::Awaited
+        } else {
+            Priority::Background
+        };
+        self.spawn(
+            stop,
+            trace.scope(fetch::subscribe(context, parent, origins, priority, hashes)),
+        );
     }
 
     fn span_of(&mut self, parent: &Host) -> TraceParent {

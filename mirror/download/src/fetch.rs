@@ -9,7 +9,7 @@ use bytes::Bytes;
 use darner_mirror_exchange::download::{DownloadEvent, RequestEnd};
 use darner_mirror_resolve::senders::stated_senders;
 use darner_mirror_swarm::PeerError;
-use darner_mirror_swarm::peers::PieceBody;
+use darner_mirror_swarm::peers::{PieceBody, WantedHashes};
 use darner_proto::file::ContentOrigin;
 use darner_proto::hash_states::StateRun;
 use darner_proto::id::Host;
@@ -36,8 +36,9 @@ pub(crate) async fn subscribe(
     parent: Host,
     origins: Vec<ContentOrigin>,
     priority: Priority,
+    hashes: WantedHashes,
 ) {
-    let failure = match follow(&context, &parent, &origins, priority).await {
+    let failure = match follow(&context, &parent, &origins, priority, hashes).await {
         Ok(()) => None,
         Err(error) => {
             tracing::debug!(task = %context.shared.digest, parent = %parent.id, %error, "an availability stream ended");
@@ -62,9 +63,10 @@ async fn follow(
     parent: &Host,
     origins: &[ContentOrigin],
     priority: Priority,
+    hashes: WantedHashes,
 ) -> Result<(), PeerError> {
     let frames = client(context, parent)
-        .availability(origins, priority)
+        .availability(origins, priority, hashes)
         .await?;
     // The first frame may take a second, and the parent can already be told which pieces to fetch first.
     let answered = DownloadEvent::Offered {
@@ -277,9 +279,10 @@ impl IncomingPieces<'_> {
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
             let limits = |read| context.download_limits(read);
-            throughput
+            let read = throughput
                 .read(&mut self.body, piece.room(length), limits)
                 .await?;
+            piece.set_len(piece.len() + read);
             if reported_at.elapsed() >= HEARTBEAT_INTERVAL {
                 context
                     .report_partial_piece((piece.len() - reported) as u64)

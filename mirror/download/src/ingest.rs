@@ -4,11 +4,10 @@
 //! moves the file to `blobs`. Nothing in the file is trusted: the caller checks each piece.
 //!
 //! With `discard_unpacked_layers`, containerd removes the file while other nodes may still read it. So the file stays open
-//! as long as its window, unless the disk comes near the kubelet's threshold. Everything here blocks.
+//! as long as its window, unless the disk comes near the kubelet's threshold. Finding, reading and closing it block.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
-use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -51,13 +50,13 @@ impl RuntimeIngest {
         self.0.metadata().is_ok_and(|about| about.nlink() == 0)
     }
 
-    /// Fills `buffer` with `bytes`, or leaves it empty if the runtime has not written them yet.
-    pub(crate) fn read(&self, bytes: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
-        if self.0.metadata()?.len() < bytes.end {
-            return Ok(());
-        }
-        buffer.resize((bytes.end - bytes.start) as usize, 0);
-        self.0.read_exact_at(buffer, bytes.start)
+    /// How many bytes the runtime has written.
+    pub(crate) fn written(&self) -> u64 {
+        self.0.metadata().map_or(0, |about| about.len())
+    }
+
+    pub(crate) fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
     }
 }
 

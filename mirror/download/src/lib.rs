@@ -27,6 +27,7 @@ pub mod provenance;
 pub mod read;
 mod restore;
 mod scope;
+mod seed_signature;
 pub mod shared;
 pub mod sharing;
 pub mod source;
@@ -271,6 +272,7 @@ impl Downloads {
             origins: origins.clone(),
             lease: None,
             clean: false,
+            preferred_parent: None,
         };
         let joins = self.running(digest).is_some();
         self.join_trace(digest);
@@ -284,12 +286,7 @@ impl Downloads {
                     Some(limit) => live.shared.pace.set_limit(limit),
                     None => live.shared.pace.lift_limit(),
                 }
-                let reader = self.inner.next_reader.fetch_add(1, Ordering::Relaxed);
-                Ok(OpenedContent::Arriving(DownloadFollower::new(
-                    live.shared,
-                    live.events,
-                    reader,
-                )))
+                Ok(OpenedContent::Arriving(self.follow(live)))
             }
             // The content may have been committed since the store lookup above.
             Err(error) => match self.inner.parts.store.get(digest) {
@@ -304,6 +301,11 @@ impl Downloads {
                 }
             },
         }
+    }
+
+    fn follow(&self, download: RunningDownload) -> DownloadFollower {
+        let reader = self.inner.next_reader.fetch_add(1, Ordering::Relaxed);
+        DownloadFollower::new(download.shared, download.events, reader)
     }
 
     /// The progress of a running download.
@@ -443,6 +445,7 @@ impl Downloads {
             // A lease without ranges only invites this node to join the download.
             lease: (!lease.ranges.is_empty()).then(|| (scheduler.clone(), lease.clone())),
             clean: false,
+            preferred_parent: None,
         };
         let fresh = !self.inner.live.lock().contains_key(&lease.task);
         let trace = fresh.then(|| orphans::await_request(&lease.task, shutdown));
@@ -576,6 +579,7 @@ impl Downloads {
             origins,
             lease: None,
             clean: true,
+            preferred_parent: None,
         };
         driver::run(context, shared, start, inbox, span).await;
         self.inner.live.lock().remove(digest);
@@ -644,6 +648,7 @@ impl Downloads {
             task: scope.task(&digest),
             scope: scope.clone(),
             buffers: parts.buffers.clone(),
+            _buffer_reuse: parts.buffers.reuse(),
             bandwidth,
             priority,
             credentials: parts.kind.client_credentials().cloned(),

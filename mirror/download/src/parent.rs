@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::BufMut;
-use darner_mirror_swarm::peers::PieceBody;
+use darner_mirror_swarm::peers::{PieceBody, WantedHashes};
 use darner_mirror_swarm::{PeerError, Peers};
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
@@ -39,11 +39,12 @@ impl ParentClient<'_> {
         self,
         origins: &[ContentOrigin],
         priority: Priority,
+        hashes: WantedHashes,
     ) -> Result<AvailabilityStream, PeerError> {
         let size = self.geometry.size();
         let frames = self
             .peers
-            .availability(self.parent, self.task, size, origins, priority)
+            .availability(self.parent, self.task, size, origins, priority, hashes)
             .await?;
         let checked = frames.map(move |frame| match frame {
             Ok(frame) if frame.size != size => {
@@ -138,13 +139,13 @@ impl MinThroughputGuard {
         }
     }
 
-    /// Reads at least one byte, and then waits for this node's own `limits` on that many bytes.
+    /// Reads at least one byte, and then waits for this node's own `limits` on that many bytes. Returns their number.
     pub(crate) async fn read<Limits: Future<Output = ()>>(
         &mut self,
         body: &mut PieceBody,
         room: impl BufMut,
         limits: impl FnOnce(u64) -> Limits,
-    ) -> Result<(), PieceFetchError> {
+    ) -> Result<usize, PieceFetchError> {
         let read = timeout_at(self.deadline, body.read(room)).await;
         let read = read.map_err(|_| PieceFetchError::Slow)??;
         if read == 0 {
@@ -158,6 +159,6 @@ impl MinThroughputGuard {
         limits(read as u64).await;
         // That wait is not the parent's fault.
         self.deadline += received_at.elapsed();
-        Ok(())
+        Ok(read)
     }
 }

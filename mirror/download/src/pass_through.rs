@@ -415,6 +415,7 @@ impl PassThrough {
         let (mut context, inbox) =
             downloads.context(scope, progress, PiecePlace::Window(window.clone()), meter);
         *context.signers.get_mut() = self.signers.clone();
+        context.peers = context.peers.for_window();
         match (reason, origin.repository()) {
             // The relay would download all of it.
             (PassThroughReason::Peek, _) => context.sourced = None,

@@ -53,6 +53,8 @@ struct WindowContent {
     /// How many pieces may be in memory, and the piece after the last one that has begun to arrive.
     length: u32,
     begun: u32,
+    /// See [`WindowExtent::first_useful`].
+    first_useful: u32,
     /// `None` once a piece could not be read there.
     ingest: Option<RuntimeIngest>,
     failure: Option<DownloadFailure>,
@@ -95,6 +97,7 @@ impl PieceWindow {
                 position,
                 length: 0,
                 begun: first,
+                first_useful: first,
                 ingest,
                 failure: None,
             }),
@@ -131,7 +134,8 @@ impl PieceWindow {
     pub(crate) fn move_to(&self, extent: &WindowExtent) {
         let Range { start, end } = extent.in_memory;
         let mut content = self.content.lock();
-        content.length = end - start;
+        content.length = extent.length.max(end - start);
+        content.first_useful = extent.first_useful;
         self.free_oldest(&mut content);
         let before = std::mem::replace(&mut content.position, extent.position);
         drop(content);
@@ -190,13 +194,25 @@ impl PieceWindow {
             .change(|view| view.phase = SharedDownloadPhase::Failed(failure));
     }
 
-    /// A piece stays until its memory is needed, which spares children a read from the runtime's file.
+    /// A piece stays until its memory is needed, or children can read it from the runtime's file.
     fn free_oldest(&self, content: &mut WindowContent) {
-        let first = self
-            .progress
-            .geometry
-            .bytes_of(content.begun.saturating_sub(content.length));
-        content.chunks = content.chunks.split_off(&first.start);
+        let geometry = self.progress.geometry;
+        let mut first = geometry
+            .bytes_of(content.begun.saturating_sub(content.length))
+            .start;
+        let useful = geometry.bytes_of(content.first_useful).start;
+        let oldest = content.chunks.keys().next();
+        if let Some(ingest) = content
+            .ingest
+            .as_ref()
+            .filter(|_| oldest.is_some_and(|at| *at < useful))
+        {
+            let written = ingest.written();
+            first = first.max(useful.min(written - written % geometry.piece_length()));
+        }
+        while let Some(oldest) = content.chunks.first_entry().filter(|it| *it.key() < first) {
+            oldest.remove();
+        }
     }
 
     fn first_wanted_of(&self, index: u32) -> u64 {
@@ -325,21 +341,20 @@ impl PieceWindow {
         buffers: &Buffers,
     ) -> Option<Bytes> {
         let bytes = self.progress.geometry.bytes_of(index);
-        let length = (bytes.end - bytes.start) as usize;
-        let mut piece = buffers.take(length, self.progress.geometry.size()).await;
         let deadline = Instant::now() + WRITTEN_WITHIN;
-        while Instant::now() < deadline {
-            let (ingest, bytes) = (ingest.clone(), bytes.clone());
-            let read = tokio::task::spawn_blocking(move || {
-                ingest.read(bytes, piece.as_mut()).map(|()| piece)
-            });
-            piece = read.await.ok()?.ok()?;
-            if piece.len() == length {
-                return Some(piece.freeze());
+        while ingest.written() < bytes.end {
+            if Instant::now() >= deadline {
+                return None;
             }
             sleep(WRITTEN_CHECK_INTERVAL).await;
         }
-        None
+        let length = (bytes.end - bytes.start) as usize;
+        let mut piece = buffers.take(length, self.progress.geometry.size()).await;
+        piece.set_len(length);
+        let read = tokio::task::spawn_blocking(move || {
+            ingest.read(bytes.start, piece.as_mut()).map(|()| piece)
+        });
+        Some(read.await.ok()?.ok()?.freeze())
     }
 }
 

@@ -184,6 +184,11 @@ impl DownloadState {
         self.exchange.set_location(me);
     }
 
+    /// Has the download use only this holder, while it delivers and no client waits.
+    pub fn prefer_parent(&mut self, parent: HostId) {
+        self.exchange.prefer(parent);
+    }
+
     /// Sets how long the download waits for the cluster.
     pub fn set_cluster_condition(&mut self, condition: ClusterCondition) {
         self.wait.condition = condition;
@@ -309,7 +314,9 @@ impl DownloadState {
             DownloadEvent::Cursor { reader, piece } => {
                 core.demand.move_cursor(&core.held, reader, piece)
             }
-            DownloadEvent::WindowLength(_) | DownloadEvent::WindowBacked(_) => {}
+            DownloadEvent::WindowLength(_)
+            | DownloadEvent::WindowBacked(_)
+            | DownloadEvent::WindowSuperseded => {}
             _ if core.held.is_full() => {}
             DownloadEvent::Scheduler(event) => self.scheduler_event(event),
             DownloadEvent::ParentMoved { parent, position } => {
@@ -359,9 +366,7 @@ impl DownloadState {
                 if is_needless && self.wait.yields(now) {
                     self.upstream.end_own_read(core);
                 }
-                if self.expects_no_trusted_hashes() {
-                    self.accept_untrusted_hashes();
-                }
+                self.find_hashes();
             }
             DownloadEvent::LinkClosed { parent, failure } => {
                 // Nothing is gained by waiting for an owner that cannot be reached.
@@ -371,6 +376,7 @@ impl DownloadState {
                     fallback.hurry(now);
                     self.fall_back_without_scheduler();
                 }
+                self.find_hashes();
             }
             // A report would have the next seed read what this node is about to read itself.
             DownloadEvent::ParentUnreachable(_)
@@ -647,7 +653,8 @@ impl DownloadState {
             self.upstream.cancel_lagging_reads(&mut self.core);
         }
         self.upstream.return_lease_without_source(&mut self.core);
-        if self.expects_no_trusted_hashes() || self.are_trusted_hashes_late() {
+        self.find_hashes();
+        if self.are_trusted_hashes_late() {
             self.accept_untrusted_hashes();
         }
         self.take_last_step();
@@ -671,9 +678,13 @@ impl DownloadState {
         }
     }
 
-    /// A holder may still have the hashes of a seed that has evicted the content, so each is heard first.
-    fn expects_no_trusted_hashes(&self) -> bool {
-        self.mirrors_only && self.exchange.holders_lack_trusted_hashes()
+    /// A holder may still have the hashes of a seed that has evicted the content, so each is heard before untrusted ones are used.
+    fn find_hashes(&mut self) {
+        self.exchange.watch_first_parents(&mut self.core);
+        self.exchange.request_hashes(&mut self.core);
+        if self.mirrors_only && self.exchange.holders_lack_trusted_hashes() {
+            self.accept_untrusted_hashes();
+        }
     }
 
     /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would be believed before the seed
@@ -733,6 +744,7 @@ impl DownloadState {
             self.linger();
         } else if !self.ended {
             self.follow_new_parents();
+            self.exchange.watch_first_parents(&mut self.core);
             self.find_source_for_guest();
             self.move_window();
             let core = &mut self.core;

@@ -21,8 +21,11 @@
 //! - A *source*, where pieces enter the swarm, sends each piece once before it sends any twice: see
 //!   [`spread`]. If the source's uplink is the bottleneck, each second copy delays the whole swarm.
 //!
-//! Other nodes do not prefer the rarest piece. That gains 0.02 times the limit where upstream is
-//! the bottleneck, and starves children that lack common pieces (1,000 simulated nodes, starts over
+//! A child with a *window* can fetch only some pieces ahead, so it needs short delays more than a busy uplink. No piece is reserved
+//! for or against it, the pieces that were sent least often go first, and few such uploads share the uplink at a time.
+//!
+//! For other children, only sources prefer the rarest piece. That would gain 0.02 times the limit where upstream is
+//! the bottleneck, and starve children that lack common pieces (1,000 simulated nodes, starts over
 //! 3 s: p99 1.34).
 
 mod background;
@@ -32,7 +35,6 @@ mod pace;
 mod spread;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::time::Duration;
 
 use darner_proto::id::TaskId;
@@ -64,6 +66,8 @@ const MAX_DEFERRAL_TURNS: u32 = 24;
 /// swarm more than a second copy. With three seeds and one node, a source that sends nothing twice
 /// while new pieces arrive takes a seventh longer; with one seed it gains nothing.
 const MIN_ACTIVE_UPLOADS: usize = 2;
+/// An upload to a window delays the next ones only this long, so that slow and stalled children hold up no others.
+const WINDOW_TURN: Duration = Duration::from_millis(200);
 /// Pieces of one request that are considered.
 const MAX_WANTED: usize = 64;
 /// Contents whose [`PieceSpread`] is kept; the least recently used is dropped first.
@@ -77,6 +81,8 @@ pub struct Uploads {
     background: BackgroundShare,
     waiting: VecDeque<QueuedRequest>,
     sending: BTreeMap<u64, RunningUpload>,
+    /// See [`Uploads::end_of_window_turn`].
+    windows_wait_until: Option<Duration>,
 }
 
 /// The position of a request in the queue; the least is served first.
@@ -108,6 +114,7 @@ struct QueuedRequest {
     request: u64,
     child: UploadChildId,
     rank: UploadRank,
+    is_window: bool,
     task: TaskId,
     want: Vec<u32>,
     requested_at: Duration,
@@ -117,6 +124,7 @@ struct QueuedRequest {
 struct RunningUpload {
     child: UploadChildId,
     rank: UploadRank,
+    is_window: bool,
     bytes: u64,
     started_at: Duration,
 }
@@ -131,6 +139,7 @@ impl Uploads {
             background: BackgroundShare::default(),
             waiting: VecDeque::new(),
             sending: BTreeMap::new(),
+            windows_wait_until: None,
         }
     }
 
@@ -138,7 +147,11 @@ impl Uploads {
     pub fn apply(&mut self, now: Duration, event: UploadEvent<'_>) -> Vec<UploadAction> {
         let mut out = Vec::new();
         match event {
-            UploadEvent::Watched { child, holding } => self.spread(now, &holding).watched(child),
+            UploadEvent::Watched {
+                child,
+                is_window,
+                holding,
+            } => self.spread(now, &holding).watched(child, is_window),
             UploadEvent::Has(holding) => {
                 self.spread(now, &holding);
             }
@@ -151,14 +164,29 @@ impl Uploads {
                 request,
                 child,
                 priority,
+                is_window,
                 holding,
                 want,
-            } => self.on_request(now, request, child, priority, &holding, want, &mut out),
+            } => {
+                let spread = self.spread(now, &holding);
+                let wanted = want.iter().cloned().flatten().take(MAX_WANTED);
+                let request = QueuedRequest {
+                    request,
+                    child,
+                    rank: UploadRank::of(priority, &holding),
+                    is_window,
+                    task: holding.task,
+                    want: wanted.filter(|index| spread.holds(*index)).collect(),
+                    requested_at: now,
+                };
+                out.extend(self.enqueue(request));
+            }
             UploadEvent::Sent { request } => self.upload_ended(now, request, true),
             UploadEvent::Gone { request } => self.upload_ended(now, request, false),
             UploadEvent::Tick => self.tick(now, &mut out),
         }
         self.serve(now, &mut out);
+        self.windows_wait_until = self.end_of_window_turn(now);
         self.background.passed(now);
         out
     }
@@ -170,6 +198,10 @@ impl Uploads {
         let is_background = |one: &QueuedRequest| one.rank.is_bulk;
         let first = match self.background.next() {
             Some(next) if self.waiting.iter().any(is_background) => first.min(next),
+            _ => first,
+        };
+        let first = match self.windows_wait_until {
+            Some(until) if self.waiting.iter().any(|one| one.is_window) => first.min(until),
             _ => first,
         };
         if self.tasks.values().all(PieceSpread::has_no_reservations) {
@@ -203,62 +235,44 @@ impl Uploads {
         self.pace.slots()
     }
 
-    fn on_request(
-        &mut self,
-        now: Duration,
-        request: u64,
-        child: UploadChildId,
-        priority: Priority,
-        holding: &Holding<'_>,
-        want: &[Range<u32>],
-        out: &mut Vec<UploadAction>,
-    ) {
-        let spread = self.spread(now, holding);
-        let wanted = want.iter().cloned().flatten().take(MAX_WANTED);
-        let want: Vec<_> = wanted.filter(|index| spread.holds(*index)).collect();
-        if want.is_empty() {
-            out.push(UploadAction::NotHeld { request });
-            return;
+    /// Returns the refusal of `new`, or of the request that has made room for it.
+    fn enqueue(&mut self, new: QueuedRequest) -> Option<UploadAction> {
+        if new.want.is_empty() {
+            return Some(UploadAction::NotHeld {
+                request: new.request,
+            });
         }
-        let rank = UploadRank::of(priority, holding);
-        let same = |one: &&QueuedRequest| {
-            one.child == child
-                && one.task == holding.task
-                && one.rank.is_urgent() == rank.is_urgent()
+        let is_same = |one: &&QueuedRequest| {
+            one.child == new.child
+                && one.task == new.task
+                && one.rank.is_urgent() == new.rank.is_urgent()
         };
-        let of_child = self.waiting.iter().filter(same).count();
-        let queue_capacity = self.queue_capacity();
-        let full = self.waiting.len() >= queue_capacity
-            && !(priority.is_awaited() && self.drop_request_after(rank, out));
-        if of_child >= WAITING_PER_CHILD || full {
-            let again = self.pace.expected_wait();
-            out.push(UploadAction::Busy { request, again });
-            return;
-        }
-        self.waiting.push_back(QueuedRequest {
-            request,
-            child,
-            rank,
-            task: holding.task,
-            want,
-            requested_at: now,
-        });
+        let refused = if self.waiting.iter().filter(is_same).count() >= WAITING_PER_CHILD {
+            new
+        } else if self.waiting.len() < self.queue_capacity() {
+            self.waiting.push_back(new);
+            return None;
+        } else if let Some(dropped) = self.drop_request_after(new.rank) {
+            self.waiting.push_back(new);
+            dropped
+        } else {
+            new
+        };
+        Some(UploadAction::Busy {
+            request: refused.request,
+            again: self.pace.expected_wait(),
+        })
     }
 
-    /// Drops the request that would be served last, if its rank comes after `rank`.
-    fn drop_request_after(&mut self, rank: UploadRank, out: &mut Vec<UploadAction>) -> bool {
+    /// Drops the request that would be served last, if its rank comes after `rank`, which a client must wait for.
+    fn drop_request_after(&mut self, rank: UploadRank) -> Option<QueuedRequest> {
         let later = self
             .waiting
             .iter()
             .enumerate()
-            .filter(|(_, one)| one.rank > rank);
-        let last = later.max_by_key(|(_, one)| one.rank).map(|(at, _)| at);
-        let Some(dropped) = last.and_then(|at| self.waiting.remove(at)) else {
-            return false;
-        };
-        let (request, again) = (dropped.request, self.pace.expected_wait());
-        out.push(UploadAction::Busy { request, again });
-        true
+            .filter(|(_, one)| rank.priority.is_awaited() && one.rank > rank);
+        let (at, _) = later.max_by_key(|(_, one)| one.rank)?;
+        self.waiting.remove(at)
     }
 
     fn queue_capacity(&self) -> usize {
@@ -319,6 +333,7 @@ impl Uploads {
     fn due(&self, one: &QueuedRequest) -> Duration {
         let timeout = one.requested_at + QUEUE_TIMEOUT;
         match self.tasks.get(&one.task) {
+            Some(_) if one.is_window => timeout,
             Some(spread) => spread
                 .frees_at(one.child, &one.want, one.requested_at)
                 .map_or(timeout, |frees| frees.min(timeout)),
@@ -347,6 +362,7 @@ impl Uploads {
                 RunningUpload {
                     child: one.child,
                     rank: one.rank,
+                    is_window: one.is_window,
                     bytes: spread.bytes(&pieces),
                     started_at: now,
                 },
@@ -377,6 +393,15 @@ impl Uploads {
             && self.sending.values().all(|run| run.child == child)
     }
 
+    /// When a further upload to a window can start, unless one ends before; `None` if it can start now.
+    fn end_of_window_turn(&self, now: Duration) -> Option<Duration> {
+        let to_windows = self.sending.values().filter(|run| run.is_window);
+        let ends = to_windows
+            .map(|run| run.started_at + WINDOW_TURN)
+            .filter(|end| *end > now);
+        (ends.clone().count() >= self.pace.window_slots() as usize).then(|| ends.min())?
+    }
+
     fn is_idle(&self) -> bool {
         self.sending.len() < MIN_ACTIVE_UPLOADS
     }
@@ -387,6 +412,8 @@ impl Uploads {
         // A child that reads slowly must not occupy all slots.
         let per_child = (self.pace.slots() / 2).max(2) as usize;
         let has_urgent = self.waiting.iter().any(|one| one.rank.is_urgent());
+        let has_windows = self.waiting.iter().any(|one| one.is_window);
+        let windows_wait = has_windows && self.end_of_window_turn(now).is_some();
         let mut best: Option<((UploadRank, u32), usize, ChosenRun)> = None;
         for (at, one) in self.waiting.iter().enumerate() {
             let Some(spread) = self.tasks.get(&one.task) else {
@@ -399,11 +426,13 @@ impl Uploads {
             if of_child.count() >= per_child {
                 continue;
             }
-            let is_lone = spread.is_complete()
-                && one.rank.priority.is_awaited()
-                && self.serves_only(one.child);
+            let is_only_child = self.serves_only(one.child);
+            if one.is_window && windows_wait && !is_only_child {
+                continue;
+            }
+            let is_lone = spread.is_complete() && one.rank.priority.is_awaited() && is_only_child;
             let run = self.pace.run(spread.piece_length(), is_lone);
-            let requested_at = if ignore_reservations {
+            let requested_at = if ignore_reservations || one.is_window {
                 Duration::MAX
             } else {
                 one.requested_at
@@ -412,7 +441,9 @@ impl Uploads {
                 continue;
             };
             let waited = now.saturating_sub(one.requested_at);
+            // A window stands still if the first copy has gone to a node with a slow uplink.
             let defers_copies = !one.rank.is_urgent()
+                && !one.is_window
                 && spread.has_unsent_pieces()
                 && waited < self.longest_deferral();
             let copies = if defers_copies { choice.sent } else { 0 };
@@ -420,7 +451,7 @@ impl Uploads {
                 continue;
             }
             let order = if waited < MAX_DEFERRAL {
-                (one.rank, copies)
+                (one.rank, if one.is_window { choice.sent } else { copies })
             } else {
                 (one.rank.min(UploadRank::AWAITED), copies)
             };

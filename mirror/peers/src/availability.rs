@@ -22,10 +22,13 @@ use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
-use darner_proto::peer::{Availability, ENDS_IN, Priority, ResolveTarget};
+use darner_proto::peer::{
+    Availability, CHILD, ENDS_IN, KNOWN_HASHES, Priority, ResolveTarget, SIGN, WINDOW,
+};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
+use darner_service::beat;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 
@@ -54,6 +57,9 @@ pub(crate) struct Subscriber {
     pub(crate) id: UploadChildId,
     /// Whether a client waits there for all of the content.
     pub(crate) is_awaited: bool,
+    is_window: bool,
+    /// See [`KNOWN_HASHES`].
+    wants_known_hashes: bool,
     /// The task that it may read.
     task: TaskId,
 }
@@ -64,6 +70,8 @@ impl Subscriber {
             task,
             id: child(headers),
             is_awaited: Priority::of(|name| headers.contains_key(name)).is_awaited(),
+            is_window: headers.contains_key(WINDOW),
+            wants_known_hashes: headers.contains_key(KNOWN_HASHES),
         }
     }
 }
@@ -78,6 +86,9 @@ pub(crate) async fn follow(
     let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
     let child = Subscriber::of(&headers, ProvedTask::or_public(proved, digest));
+    if headers.contains_key(SIGN) && serving.role == Role::Seed {
+        return fetch_and_sign(&serving, digest, &query, &headers).await;
+    }
     let ends_in = serving.store.ttl(&digest).map(|ttl| ttl.left());
     let Some(file) = located(&headers)?.map(Arc::new) else {
         let found = public(&serving, &digest, &query);
@@ -98,6 +109,29 @@ pub(crate) async fn follow(
     }
     let found = async { vetted(&serving, &digest, &query, file) };
     follow_or_start(&serving, &digest, child, found).await
+}
+
+/// The child holds the content, so it gets no frame.
+async fn fetch_and_sign(
+    serving: &PeerServerState,
+    digest: Digest,
+    query: &str,
+    headers: &HeaderMap,
+) -> Result<Response, PieceRefusal> {
+    serving.check_not_blocked(&digest)?;
+    if serving.store.size_of(&digest).is_none() {
+        let holder = headers
+            .get(CHILD)
+            .and_then(|id| id.to_str().ok())
+            .unwrap_or_default()
+            .parse()?;
+        let (size, origin) = public(serving, &digest, query).await?;
+        serving
+            .downloads
+            .fetch_and_sign(digest, size, origin, holder)
+            .await;
+    }
+    Ok(Response::default())
 }
 
 /// Looks up a public blob, which a seed downloads on behalf of the child.
@@ -148,7 +182,10 @@ async fn follow_or_start(
     serving.check_not_blocked(digest)?;
     serving.downloads.join_trace(digest);
     if let Some(content) = serving.store.get(digest) {
-        return Ok(Response::new(complete_content::frames(serving, content)));
+        let may_hash = !child.wants_known_hashes || serving.role == Role::Seed;
+        return Ok(Response::new(complete_content::frames(
+            serving, content, may_hash,
+        )));
     }
     let running = match serving.downloads.offered(digest, &child.task) {
         Some(running) => running,
@@ -160,9 +197,11 @@ async fn follow_or_start(
     };
     let (held, _) = running.offered();
     let stream = AvailabilityStream {
-        watch: serving
-            .upload_queue
-            .watch(child.id, holding(serving, &running, &held)),
+        watch: serving.upload_queue.watch(
+            child.id,
+            child.is_window,
+            holding(serving, &running, &held),
+        ),
         serving: serving.clone(),
         changes: running.progress().watch(),
         announced: PieceSet::empty(held.pieces()),
@@ -302,18 +341,19 @@ impl AvailabilityStream {
         if self.child.is_awaited {
             self.serving.downloads.wanted(&self.place.progress().digest);
         }
-        let heartbeat = tokio::time::sleep(timeouts::FRAME_HEARTBEAT);
+        // On a beat, the heartbeats of all streams to one node share a packet.
+        let heartbeat = beat::sleep_within(timeouts::FRAME_HEARTBEAT);
         tokio::pin!(heartbeat);
         loop {
             self.changes.mark_unchanged();
             let withheld = match self.update() {
                 StreamUpdate::Frame(frame) => return Some(frame),
                 StreamUpdate::End => return None,
-                StreamUpdate::Nothing { withheld } => withheld.unwrap_or(timeouts::FRAME_HEARTBEAT),
+                StreamUpdate::Nothing { withheld } => withheld,
             };
             tokio::select! {
                 _ = self.changes.changed() => {}
-                () = tokio::time::sleep(withheld) => {}
+                () = tokio::time::sleep(withheld.unwrap_or_default()), if withheld.is_some() => {}
                 () = self.serving.shutdown.draining() => return None,
                 () = &mut heartbeat => {
                     let nothing = PieceSet::empty(self.announced.pieces());
@@ -364,7 +404,7 @@ impl AvailabilityStream {
         let digest = Some(self.place.progress().digest)
             .filter(|digest| !self.ended && *digest == self.child.task)?;
         let content = self.serving.store.get(&digest)?;
-        Some(complete_content::frames(&self.serving, content))
+        Some(complete_content::frames(&self.serving, content, true))
     }
 
     /// As many of the `new` pieces as fit into one frame, with their signed hashes.

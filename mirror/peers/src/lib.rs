@@ -47,7 +47,7 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
     BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, Priority, RegistryOutage,
-    ResolveReply, ResolveRequest, ResolveTarget, THROTTLED,
+    ResolveReply, ResolveRequest, ResolveTarget, THROTTLED, WINDOW,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -317,7 +317,13 @@ async fn send_run(
     let child = child(&headers);
     let queued = serving
         .upload_queue
-        .ask(child, priority, holding, &want)
+        .ask(
+            child,
+            priority,
+            headers.contains_key(WINDOW),
+            holding,
+            &want,
+        )
         .await;
     let slot = queued.inspect_err(|not_sent| {
         if matches!(not_sent, NotSent::Busy(_)) {

@@ -107,6 +107,7 @@ impl UploadQueue {
         &self,
         child: UploadChildId,
         priority: Priority,
+        is_window: bool,
         holding: Holding<'_>,
         want: &[Range<u32>],
     ) -> Result<UploadSlot, NotSent> {
@@ -134,6 +135,7 @@ impl UploadQueue {
             request: slot.request,
             child,
             priority,
+            is_window,
             holding,
             want,
         });
@@ -150,8 +152,17 @@ impl UploadQueue {
     }
 
     /// Registers that `child` follows a content.
-    pub(crate) fn watch(&self, child: UploadChildId, holding: Holding<'_>) -> ContentFollower {
-        self.apply(UploadEvent::Watched { child, holding });
+    pub(crate) fn watch(
+        &self,
+        child: UploadChildId,
+        is_window: bool,
+        holding: Holding<'_>,
+    ) -> ContentFollower {
+        self.apply(UploadEvent::Watched {
+            child,
+            is_window,
+            holding,
+        });
         ContentFollower {
             upload_queue: self.clone(),
             child,

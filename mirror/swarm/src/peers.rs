@@ -20,8 +20,8 @@ use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR};
 use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
-    Availability, BUSY_FOR, CHILD, ENDS_IN, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX, Priority,
-    ResolveReply, ResolveRequest,
+    Availability, BUSY_FOR, CHILD, ENDS_IN, KNOWN_HASHES, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX,
+    Priority, ResolveReply, ResolveRequest, SIGN, WINDOW,
 };
 use darner_proto::timeouts;
 use darner_proto::wire;
@@ -58,9 +58,21 @@ pub struct Peers {
     scheme: &'static str,
     /// This node's id, for the header.
     me: HeaderValue,
+    /// Whether this client is for a download into a window.
+    is_window: bool,
     /// Set if this client is for one private blob.
     private: Option<PrivateBlob>,
     sessions: PeerSessions,
+}
+
+/// What an availability request has a peer do about piece hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WantedHashes {
+    /// See [`KNOWN_HASHES`].
+    Known,
+    Computed,
+    /// See [`SIGN`].
+    SignedBySeed,
 }
 
 #[derive(Clone)]
@@ -132,9 +144,18 @@ impl Peers {
             connections,
             scheme: identity.scheme(),
             me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
+            is_window: false,
             private: None,
             sessions: PeerSessions::default(),
         })
+    }
+
+    /// For a download into a window.
+    pub fn for_window(self) -> Self {
+        Self {
+            is_window: true,
+            ..self
+        }
     }
 
     pub fn reachability(&self) -> &Reachability {
@@ -177,6 +198,7 @@ impl Peers {
         size: u64,
         origins: &[ContentOrigin],
         priority: Priority,
+        hashes: WantedHashes,
     ) -> Result<impl Stream<Item = Result<Availability, PeerError>> + Send + use<>, PeerError> {
         let mut query = vec![("size", size.to_string())];
         let origins = match &self.private {
@@ -196,7 +218,15 @@ impl Peers {
         let mut peer_request =
             PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
         locate(&mut peer_request.headers, origins)?;
-        runs::add_priority(&mut peer_request.headers, priority);
+        let hashes = match hashes {
+            WantedHashes::Known => Some(KNOWN_HASHES),
+            WantedHashes::Computed => None,
+            WantedHashes::SignedBySeed => Some(SIGN),
+        };
+        add_flags(
+            &mut peer_request.headers,
+            [priority.header(), self.is_window.then_some(WINDOW), hashes],
+        );
         let response = self.send_with_timeout(host, peer_request).await?;
         Ok(futures_util::stream::try_unfold(
             (response, BytesMut::new()),
@@ -215,7 +245,10 @@ impl Peers {
     ) -> Result<(u64, Option<Duration>), PeerError> {
         let path = format!("/tasks/{task}/availability?size=0");
         let mut peer_request = PeerRequest::new(Method::GET, path);
-        runs::add_priority(&mut peer_request.headers, Priority::Background);
+        add_flags(
+            &mut peer_request.headers,
+            [Priority::Background.header(), Some(KNOWN_HASHES)],
+        );
         let mut response = self.send_with_timeout(host, peer_request).await?;
         let ends_in = header(&response, ENDS_IN).ok();
         let frame = next_frame(&mut response, &mut BytesMut::new()).await?;
@@ -322,6 +355,13 @@ pub fn is_multiplexed(path: &str) -> bool {
 /// seed's certificate must also say that it is one.
 fn is_expected_peer(peer: &Peer, host: &Host) -> bool {
     peer.id == host.id && (host.role != Role::Seed || peer.role == Role::Seed.into())
+}
+
+/// Adds headers that count by their presence.
+fn add_flags(headers: &mut HeaderMap, names: impl IntoIterator<Item = Option<&'static str>>) {
+    for name in names.into_iter().flatten() {
+        headers.insert(name, HeaderValue::from_static("1"));
+    }
 }
 
 /// Adds a file's URL and validator. They go into headers, since the request's URL might be logged.

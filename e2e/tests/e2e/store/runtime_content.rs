@@ -15,7 +15,7 @@ use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
 use darner_e2e::clients::docker::{Dockerd, DockerdOptions, ImageStore};
 use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::clients::system::{Release, System};
-use darner_e2e::cluster::{TestCluster, join_mirror, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, join_mirror, join_with, mirror_settings, seeds};
 use darner_e2e::commands::{operator, preheating};
 use darner_e2e::darner::Darner;
 use darner_e2e::data::image::{TestBlob, TestImage};
@@ -321,6 +321,39 @@ fn only_the_seed_and_containerd_write_a_new_layer() {
             "the store has {own:?} bytes"
         );
         until_offered(&warm, largest).await?;
+        rig.upstream.check_read_once(image)
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_seed_fetches_a_layer_without_trusted_hashes_from_its_first_receiver() {
+    scene::run("rt_signed", async |scene| {
+        let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
+        let (before, image) = (&rig.upstream.images.tiny, &rig.upstream.images.middle);
+        let mut holders = Vec::new();
+        for name in ["first", "second", "third"] {
+            holders.push(rig.empty_mirror(name).await?);
+            TestClient::new(&holders[holders.len() - 1], NAME)?
+                .pull(image)
+                .await?;
+        }
+        rig.until_downloads_are_announced().await?;
+        let settings = mirror_settings(scene, &rig.upstream, "late-seed")?;
+        let seed = join_with(scene, &rig.cluster.manager, settings, "seed", "late-seed").await?;
+        let containerd = rig.containerd(Release::Forky, &[before]).await?;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        until_offered(&warm, size(before)).await?;
+        containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
+        containerd.pull(&image.reference(NAME)).await?;
+
+        let largest = image.largest()?.size as f64;
+        until_held(&seed, "the seed has the layer", |own, _| own >= largest).await?;
+        let sent = metric(&warm, "darner_uploaded_bytes_total").await;
+        ensure!(
+            sent >= Some(largest),
+            "the first receiver has sent {sent:?} bytes"
+        );
         rig.upstream.check_read_once(image)
     });
 }

@@ -110,6 +110,9 @@ impl DownloadDriver {
                 // The store offers the runtime's file from now on.
                 if store.size_of(&shared.digest).is_some() {
                     wanted.wanted_length = 0;
+                    if store.runtime_evidence().keeps_layers() {
+                        actions.extend(self.state.apply(now, DownloadEvent::WindowSuperseded));
+                    }
                 }
             }
             let length = driver

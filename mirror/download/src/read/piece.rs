@@ -65,7 +65,7 @@ impl ArrivingPiece {
         if self.buffer.len() == self.capacity {
             self.expose(context).await?;
             self.released = self.exposed;
-            self.buffer.as_mut().clear();
+            self.buffer.set_len(0);
         }
         let room = (self.capacity - self.buffer.len()).min(self.length - self.received());
         let taken = bytes.split_to(room.min(bytes.len()));
@@ -96,14 +96,13 @@ impl ArrivingPiece {
             _ => return Ok(self.buffer.freeze()),
         };
         // Clients must not be able to read all of a piece that is not held.
-        let last_byte = self.buffer.as_mut().pop();
+        let last_byte = self.buffer.as_ref().last().copied();
+        self.buffer.set_len(self.buffer.len().saturating_sub(1));
         self.expose(context).await?;
         drop(self.buffer);
-        let whole = context.buffer(self.index, self.length).await;
-        let whole = file
-            .partial
-            .read_parts(self.index, self.exposed, whole)
-            .await;
+        let mut whole = context.buffer(self.index, self.length).await;
+        whole.set_len(self.exposed);
+        let whole = file.partial.read_parts(self.index, whole).await;
         let mut whole = whole.map_err(|_| ReadError::Store)?;
         whole.extend(last_byte.as_slice());
         Ok(whole.freeze())

@@ -20,6 +20,8 @@ fn open(role: WindowRole, bytes: Range<u64>, ingest: Option<RuntimeIngest>) -> A
 
 fn move_to(window: &PieceWindow, in_memory: Range<u32>) {
     window.move_to(&WindowExtent {
+        first_useful: in_memory.start,
+        length: 2,
         in_memory,
         wanted_length: 2,
         position: window.offered().1,
@@ -130,5 +132,38 @@ fn a_parents_piece_does_not_prove_the_early_part_that_the_client_got() {
         window.hash(&mut chain, &layer[1..piece.end]);
         chain.update(&layer[piece.end..]);
         assert_eq!(chain.digest() == Some(Digest::sha256(&layer)), early == 7);
+    }
+}
+
+#[test]
+fn pieces_are_freed_once_the_runtime_has_written_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let ingest = folder.path().join("ingest/1");
+    fs::create_dir_all(&ingest).unwrap();
+    fs::write(ingest.join("ref"), digest().to_string()).unwrap();
+    let data = fs::File::create(ingest.join("data")).unwrap();
+    let window = open(
+        WindowRole::Member,
+        0..8 * UNIT,
+        RuntimeIngest::find(folder.path(), &digest()),
+    );
+    for index in 0..6 {
+        window.add_piece(index, vec![0; UNIT as usize].into(), ServedFrom::Peer, None);
+    }
+    for (written, first_useful, first_in_memory) in
+        [(0, 4, 0), (2 * UNIT - 1, 4, 1), (5 * UNIT, 3, 3)]
+    {
+        data.set_len(written).unwrap();
+        window.move_to(&WindowExtent {
+            in_memory: 5..8,
+            first_useful,
+            length: 8,
+            wanted_length: 8,
+            position: window.offered().1,
+        });
+        assert_eq!(
+            window.content.lock().chunks.keys().next(),
+            Some(&(first_in_memory * UNIT))
+        );
     }
 }

@@ -67,6 +67,8 @@ pub enum DownloadEvent {
     WindowLength(u32),
     /// Whether the node can read the window's earlier pieces from the runtime's file.
     WindowBacked(bool),
+    /// The store offers the runtime's file to new children, and the runtime is going to keep that file.
+    WindowSuperseded,
     /// A parent's availability stream has ended.
     LinkClosed {
         parent: HostId,
@@ -174,6 +176,8 @@ pub enum RequestEnd {
 pub enum DownloadAction {
     /// Open the availability stream of a parent.
     Subscribe(Host),
+    /// Open it again, and have the parent compute the piece hashes that it lacks.
+    RequestHashes(Host),
     Unsubscribe(HostId),
     /// Ask a parent for a run of these pieces.
     Fetch {

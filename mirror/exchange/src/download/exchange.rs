@@ -3,6 +3,7 @@
 //! The parent chooses among the requested pieces, because it knows what it has sent to other children. So a request
 //! names several pieces, which no other request names. If a request is late, an idle parent is asked for its pieces.
 //! Urgent pieces have requests of their own: see [`awaited`]. Parents in other zones are asked for few pieces: see [`zones`].
+//! Of many holders, most are not asked at all: see [`standby`].
 //!
 //! ```text
 //! Queued (names several pieces) --(the parent chooses)--> Receiving (exactly these) --> ended
@@ -24,8 +25,10 @@
 mod awaited;
 mod expected;
 pub(super) mod followers;
+mod hasher;
 mod in_order;
 mod link;
+mod standby;
 mod zones;
 
 use std::collections::BTreeMap;
@@ -44,6 +47,7 @@ use darner_proto::scheduler::{FailureKind, Parent};
 use super::{DownloadAction, DownloadCore, RequestEnd};
 use expected::ExpectedHashes;
 use link::{ParentLink, ParentStreamState};
+use standby::StandbyParents;
 use zones::ZoneState;
 pub use zones::crosses_zones;
 
@@ -69,6 +73,9 @@ const FIRST_LATE_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct PeerExchange {
     links: BTreeMap<HostId, ParentLink>,
+    standby: StandbyParents,
+    /// When the first parent has turned out to have no piece hashes.
+    lacks_hashes_since: Option<Duration>,
     requests: BTreeMap<u64, ParentRequest>,
     expected: ExpectedHashes,
     signers: Vec<(HostId, SigningKey)>,
@@ -124,6 +131,8 @@ impl PeerExchange {
         let mix = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         Self {
             links: BTreeMap::new(),
+            standby: StandbyParents::default(),
+            lacks_hashes_since: None,
             requests: BTreeMap::new(),
             expected: ExpectedHashes::new(core.geometry.pieces()),
             signers: Vec::new(),
@@ -180,12 +189,14 @@ impl PeerExchange {
             .links
             .values()
             .filter(|link| link.is_holder && link.is_connected());
-        self.expected.known().is_empty() && holders.all(|link| !link.untrusted.is_empty())
+        self.expected.known().is_empty()
+            && holders.all(|link| !link.untrusted.is_empty() || link.lacks_hashes())
     }
 
     /// The scheduler's list replaces the one before, but a parent with requests in flight stays. Returns whether any
     /// parent is new.
     pub(super) fn set_parents(&mut self, core: &mut DownloadCore, parents: Vec<Parent>) -> bool {
+        let parents = self.without_standby(core, parents);
         self.links.retain(|id, link| {
             let stays = match parents.iter().find(|parent| parent.host.id == *id) {
                 // A host that restarted elsewhere is a new parent.
@@ -257,6 +268,7 @@ impl PeerExchange {
             return false;
         };
         link.told.is_answered = true;
+        link.has_sent_hashes |= !runs.is_empty();
         let progressed = received_bytes > link.received_bytes;
         link.received_bytes = link.received_bytes.max(received_bytes);
         if link.is_dropped() {
@@ -326,6 +338,7 @@ impl PeerExchange {
 
     /// Cancels all requests and closes all streams.
     pub(super) fn close(&mut self, core: &mut DownloadCore) {
+        self.standby = StandbyParents::default();
         let requests = std::mem::take(&mut self.requests).into_keys();
         core.out.extend(requests.map(DownloadAction::CancelFetch));
         let parents = std::mem::take(&mut self.links).into_keys();
@@ -650,6 +663,7 @@ impl PeerExchange {
         if let Some(took) = last_progress.map(|at| core.now.saturating_sub(at)) {
             self.piece_time = Some(smoothed(self.piece_time.unwrap_or(took), took));
         }
+        self.standby.piece_arrived();
         self.unqueue(core, |one| one == index);
         self.expected.forget(index);
         for link in self.links.values_mut() {

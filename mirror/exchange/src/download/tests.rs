@@ -1,6 +1,7 @@
 mod broken_cluster;
 mod files;
 mod giving_way;
+mod holders;
 mod no_scheduler;
 mod parallel;
 mod plain;

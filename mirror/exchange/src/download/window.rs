@@ -9,14 +9,15 @@
 //! A window is usually a [member](WindowRole::Member) of the swarm like any download. It fetches only pieces before its end,
 //! and the driver holds up a read that reaches beyond. It drops a piece only to make room, and then waits a little for
 //! [neighbours that still need it](super::exchange::followers). If the container runtime writes the layer to a file that the
-//! node can read, the window is *backed*: it offers all pieces that have passed, and waits for no neighbour.
+//! node can read, the window is *backed*: it offers all pieces that have passed, and waits for no neighbour. It frees them
+//! once the runtime has written them, and spends all of its memory ahead of the client.
 //!
 //! Untrusted hashes are never used, since the bytes cannot wait for the whole digest: see [`sources`].
 
 mod choice;
 mod sources;
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
@@ -29,12 +30,20 @@ use super::{DownloadAction, DownloadCore, DownloadEvent, DownloadState};
 pub use choice::{RuntimeLayer, has_enough_holders};
 use sources::WindowSources;
 
-/// A window that only takes pieces from holders. Enough for 10 Gbit/s at a round trip of 2 ms, and it stays in the CPU's cache.
+/// A new window. Enough for 10 Gbit/s at a round trip of 2 ms.
 const SHORT_BYTES: u64 = 4 << 20;
 const SHORT_PIECES: u32 = 8;
-/// A window that exchanges pieces, or reads parallel ranges.
+/// A member that only takes pieces from holders. A request for a step of it costs a tenth of the CPU time of its bytes.
+const STREAM_BYTES: u64 = 8 << 20;
+/// A window that reads parallel ranges, or exchanges pieces and is not backed.
 const LONG_BYTES: u64 = 32 << 20;
-/// Such a window keeps at least 1/N of its pieces behind its client.
+/// What a node's backed windows fetch ahead together while they exchange pieces. A piece must reach all nodes while their
+/// windows move by this much, and each hop takes the time of some pieces.
+const AHEAD_BYTES: u64 = 24 << 20;
+const AHEAD_PIECES: RangeInclusive<u32> = 12..=64;
+/// A backed window keeps this much behind its client, since partners ask for those pieces next.
+const SPARE_BYTES: u64 = 2 << 20;
+/// A long window that is not backed keeps at least 1/N of its pieces behind its client.
 const KEPT_SHARE: u32 = 8;
 /// A window moves by this part of what it fetches ahead, so that one request brings several pieces.
 pub(super) const STEPS: u32 = 4;
@@ -80,8 +89,20 @@ fn short_length(geometry: Geometry) -> u32 {
         .min(long_length(geometry))
 }
 
+fn stream_length(geometry: Geometry) -> u32 {
+    geometry.pieces_in(STREAM_BYTES).max(short_length(geometry))
+}
+
 fn long_length(geometry: Geometry) -> u32 {
     geometry.pieces_in(LONG_BYTES).max(WindowPlan::MIN_LENGTH)
+}
+
+/// The length of a backed window that exchanges pieces, on a node with this many `downloads`.
+fn ahead_length(geometry: Geometry, downloads: u32) -> u32 {
+    let of_node = geometry
+        .pieces_in(AHEAD_BYTES)
+        .clamp(*AHEAD_PIECES.start(), *AHEAD_PIECES.end());
+    (of_node / downloads.max(1)).max(short_length(geometry))
 }
 
 /// What the driver must know of a window after each event.
@@ -89,6 +110,10 @@ fn long_length(geometry: Geometry) -> u32 {
 pub struct WindowExtent {
     /// Earlier pieces are to be freed, and later ones must wait.
     pub in_memory: Range<u32>,
+    /// Earlier pieces are to be freed once the runtime has written them, although there is memory for them.
+    pub first_useful: u32,
+    /// The pieces that there is memory for.
+    pub length: u32,
     /// The length that the window has a use for.
     pub wanted_length: u32,
     pub position: DownloadPosition,
@@ -101,6 +126,8 @@ pub(super) struct DownloadWindow {
     length: u32,
     is_long: bool,
     is_backed: bool,
+    /// See [`DownloadEvent::WindowSuperseded`].
+    is_superseded: bool,
     in_memory: Range<u32>,
     /// The piece that the client reads; `None` when it has finished.
     cursor: Option<u32>,
@@ -120,7 +147,8 @@ impl DownloadWindow {
 
     /// The pieces that it fetches ahead of its client, unless neighbours need more of the earlier ones.
     pub(super) fn ahead(&self) -> u32 {
-        let keeps_some = self.is_long && (self.length as usize) < self.pieces.len();
+        let keeps_some =
+            self.is_long && !self.is_backed && (self.length as usize) < self.pieces.len();
         if keeps_some {
             self.length - self.length / KEPT_SHARE
         } else {
@@ -129,7 +157,12 @@ impl DownloadWindow {
     }
 
     pub(super) fn step(&self, geometry: Geometry) -> u32 {
-        self.ahead().min(short_length(geometry)).div_ceil(STEPS)
+        let steps = if self.is_long {
+            WindowPlan::first_length(geometry)
+        } else {
+            stream_length(geometry)
+        };
+        self.ahead().min(steps).div_ceil(STEPS)
     }
 
     /// The pieces that it would have in memory if no neighbour needed earlier ones.
@@ -137,9 +170,12 @@ impl DownloadWindow {
         let cursor = self.cursor.unwrap_or(self.pieces.end);
         let end = cursor - (cursor - self.pieces.start) % self.step(geometry) + self.ahead();
         let end = end.clamp(self.end(), self.pieces.end);
-        end.saturating_sub(self.length)
-            .min(cursor)
-            .max(self.in_memory.start)..end
+        let start = if self.is_backed {
+            cursor
+        } else {
+            end.saturating_sub(self.length).min(cursor)
+        };
+        start.max(self.in_memory.start)..end
     }
 
     /// Takes note of the events that concern it.
@@ -149,6 +185,7 @@ impl DownloadWindow {
             DownloadEvent::Copied { .. } => self.used_at = now,
             DownloadEvent::WindowLength(length) => self.length = length,
             DownloadEvent::WindowBacked(is_backed) => self.is_backed = is_backed,
+            DownloadEvent::WindowSuperseded => self.is_superseded = true,
             _ => {}
         }
     }
@@ -212,6 +249,7 @@ impl DownloadState {
             length: plan.length,
             is_long: false,
             is_backed: false,
+            is_superseded: false,
             in_memory: first..first,
             cursor: Some(first),
             client_delay: Duration::ZERO,
@@ -238,12 +276,22 @@ impl DownloadState {
         let (window, geometry) = (self.core.window.as_ref()?, self.core.geometry);
         let useful = match window.is_long {
             _ if self.core.held.is_full() => window.in_memory.len() as u32,
+            true if window.is_backed && !self.upstream.has_duty() => {
+                ahead_length(geometry, self.core.demand.downloads)
+            }
             true => long_length(geometry),
             false if self.core.is_guest() => WindowPlan::first_length(geometry),
-            false => short_length(geometry),
+            false => stream_length(geometry),
+        };
+        let spare = if self.upstream.lead.has_children() {
+            geometry.pieces_in(SPARE_BYTES)
+        } else {
+            0
         };
         Some(WindowExtent {
             in_memory: window.in_memory.clone(),
+            first_useful: window.in_memory.start.saturating_sub(spare),
+            length: window.length,
             wanted_length: useful.min(window.pieces.len() as u32),
             position: self.core.window_position()?,
         })
@@ -315,14 +363,16 @@ impl DownloadState {
         let Some(window) = &mut self.core.window else {
             return;
         };
-        let is_in_the_way = (window.length as usize) < window.in_memory.len();
-        if is_in_the_way && window.is_backed {
+        if window.is_backed {
             window.in_memory.start = window.cursor.unwrap_or(window.end());
         }
+        let is_in_the_way = (window.length as usize) < window.in_memory.len();
         let is_whole = window.is_backed || window.in_memory.start == 0 && !is_in_the_way;
         let timeout = match self.upstream.lead.has_children() {
             true if is_in_the_way && !is_whole => timeouts::SLOW_FOLLOWER,
-            false if !(is_whole && window.sources.has_cluster) => Duration::ZERO,
+            false if window.is_superseded || !(is_whole && window.sources.has_cluster) => {
+                Duration::ZERO
+            }
             _ => timeouts::FINISHED_WINDOW,
         };
         if window.cursor.is_none() && self.core.now >= window.used_at + timeout {

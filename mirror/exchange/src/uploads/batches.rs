@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// Pieces in one announcement. With eight, a swarm of eight nodes takes 2 % longer.
 const BATCH: usize = 4;
+/// Longer pieces are announced singly. They are rare, and a window has only a few of them.
+pub(super) const MAX_BATCHED_PIECE: u64 = 1 << 20;
 /// An incomplete batch is announced when no piece has arrived for a batch's usual time, or at the latest for this long.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 

@@ -42,6 +42,7 @@ pub enum UploadEvent<'a> {
     /// A child starts to follow a content.
     Watched {
         child: UploadChildId,
+        is_window: bool,
         holding: Holding<'a>,
     },
     /// A child stops following a content.
@@ -55,6 +56,8 @@ pub enum UploadEvent<'a> {
         request: u64,
         child: UploadChildId,
         priority: Priority,
+        /// The child downloads into a window, so a late piece holds up all its transfers.
+        is_window: bool,
         holding: Holding<'a>,
         /// In the child's order of preference.
         want: &'a [Range<u32>],

@@ -10,6 +10,8 @@ use darner_mirror_swarm::peers::MAX_RUN;
 /// The initial number of slots, unless fewer are configured. With few slots, each piece is complete soon and can be
 /// passed on. Four do not keep a real link busy: a child's downlink gives each of its connections only a share.
 const INITIAL_SLOTS: u32 = 8;
+/// The initial number of those that uploads to windows take at a time. With eight, windows of twelve pieces take a fifth longer.
+const INITIAL_WINDOW_SLOTS: u32 = 3;
 /// The minimum length of a measurement, in time and runs.
 const WINDOW: Duration = Duration::from_millis(500);
 const WINDOW_RUNS: u32 = 32;
@@ -22,9 +24,8 @@ const PAUSE_WINDOWS: u32 = 16;
 const RUN_TIME: Duration = Duration::from_millis(8);
 /// The maximum length of a run, so that slots become free soon and a lost run costs little.
 const RUN_BYTES: u128 = 4 << 20;
-/// The duration and the length up to which a run grows while no other child waits for its pieces or its slot.
-const LONE_RUN_TIME: Duration = Duration::from_millis(64);
-const LONE_RUN_BYTES: u128 = 1 << 20;
+/// The duration up to which a run grows while no other child waits for its pieces or its slot.
+const LONE_RUN_TIME: Duration = Duration::from_millis(128);
 /// The assumed duration of a run before the first measurement.
 const INITIAL_RUN_TIME: Duration = Duration::from_millis(10);
 /// Bounds on the time for which a piece is reserved for one child.
@@ -79,13 +80,15 @@ impl UploadPace {
         self.slots
     }
 
+    /// Each added slot counts for windows too.
+    pub(super) fn window_slots(&self) -> u32 {
+        INITIAL_WINDOW_SLOTS + self.slots.saturating_sub(INITIAL_SLOTS)
+    }
+
     /// The number of pieces of this length in one run.
     pub(super) fn run(&self, piece_length: u64, is_lone: bool) -> u32 {
-        let sent_in = |time: Duration| u128::from(self.rate) * time.as_micros() / 1_000_000;
-        let mut bytes = sent_in(RUN_TIME).min(RUN_BYTES);
-        if is_lone {
-            bytes = bytes.max(sent_in(LONE_RUN_TIME).min(LONE_RUN_BYTES));
-        }
+        let time = if is_lone { LONE_RUN_TIME } else { RUN_TIME };
+        let bytes = (u128::from(self.rate) * time.as_micros() / 1_000_000).min(RUN_BYTES);
         let pieces = bytes / u128::from(piece_length);
         u32::try_from(pieces).unwrap_or(MAX_RUN).clamp(1, MAX_RUN)
     }

@@ -1,6 +1,7 @@
 //! Random schedules of requests, uploads, disconnects and passing time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use darner_proto::piece_set::PieceSet;
 use proptest::prelude::*;
@@ -115,6 +116,7 @@ impl UploadModel {
                 self.last += 1;
                 self.open.insert(self.last, want.clone());
                 self.apply(UploadEvent::Asked {
+                    is_window: false,
                     request: self.last,
                     child: UploadChildId(child),
                     priority,
@@ -126,6 +128,7 @@ impl UploadModel {
                 self.apply(UploadEvent::Has(holding(&held, self.source)))
             }
             UploadScheduleStep::Watch(child) => self.apply(UploadEvent::Watched {
+                is_window: false,
                 child: UploadChildId(child),
                 holding: holding(&held, self.source),
             }),

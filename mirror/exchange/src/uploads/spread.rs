@@ -17,7 +17,7 @@ use std::time::Duration;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
 
-use super::batches::AnnouncementBatches;
+use super::batches::{AnnouncementBatches, MAX_BATCHED_PIECE};
 use super::{Holding, UploadChildId, Withheld};
 
 #[derive(Debug)]
@@ -33,11 +33,17 @@ pub(super) struct PieceSpread {
     turns: Vec<Reservation>,
     /// Pieces that may still be reserved.
     reserved: BTreeSet<u32>,
-    /// The number of open availability streams, by child.
-    watchers: BTreeMap<UploadChildId, u32>,
+    watchers: BTreeMap<UploadChildId, WatchingChild>,
     /// Empty at a source, whose children have no other parent for a new piece.
     batches: AnnouncementBatches,
     used_at: Duration,
+}
+
+#[derive(Debug, Default)]
+struct WatchingChild {
+    /// Its open availability streams.
+    streams: u32,
+    is_window: bool,
 }
 
 /// The reservation of a piece for one child.
@@ -164,12 +170,14 @@ impl PieceSpread {
         u32::try_from(self.watchers.len()).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn watched(&mut self, child: UploadChildId) {
-        *self.watchers.entry(child).or_default() += 1;
+    pub(super) fn watched(&mut self, child: UploadChildId, is_window: bool) {
+        let watcher = self.watchers.entry(child).or_default();
+        watcher.streams += 1;
+        watcher.is_window = is_window;
     }
 
     pub(super) fn unwatched(&mut self, child: UploadChildId) {
-        if let Some(streams) = self.watchers.get_mut(&child) {
+        if let Some(WatchingChild { streams, .. }) = self.watchers.get_mut(&child) {
             *streams -= 1;
             if *streams == 0 {
                 self.watchers.remove(&child);
@@ -189,13 +197,21 @@ impl PieceSpread {
             return;
         }
         if !self.source {
-            return self.batches.gained(now, index);
+            if self.piece_length() <= MAX_BATCHED_PIECE {
+                self.batches.gained(now, index);
+            }
+            return;
         }
         if self.sent.get(index as usize) == Some(&0) {
             self.fresh.insert(index);
         }
         self.expire_reservations(now);
-        let Some(owner) = order.next(self.watchers.keys().copied()) else {
+        // A window may be far from this piece.
+        let storing = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| !watcher.is_window);
+        let Some(owner) = order.next(storing.map(|(child, _)| *child)) else {
             return;
         };
         self.reserve(index, |turn| {
@@ -228,10 +244,18 @@ impl PieceSpread {
     }
 
     pub(super) fn withheld(&self, now: Duration, child: UploadChildId) -> Option<Withheld> {
-        let reserved = self.reserved.iter().filter_map(|index| {
-            let turn = self.turn(*index).filter(|turn| turn.owner != Some(child))?;
-            Some((*index, turn.open_at))
-        });
+        let is_window = self
+            .watchers
+            .get(&child)
+            .is_some_and(|watcher| watcher.is_window);
+        let reserved = self
+            .reserved
+            .iter()
+            .take_while(|_| !is_window)
+            .filter_map(|index| {
+                let turn = self.turn(*index).filter(|turn| turn.owner != Some(child))?;
+                Some((*index, turn.open_at))
+            });
         let position = self.watchers.range(..child).count();
         let missing = self.held.pieces() - self.held.len();
         let delayed = self.batches.incomplete(position, missing);

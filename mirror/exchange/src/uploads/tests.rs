@@ -1,3 +1,5 @@
+use std::ops::Range;
+
 use darner_proto::digest::Digest;
 use darner_proto::geometry::{Geometry, MIN_PIECE_LENGTH};
 use darner_proto::piece_set::PieceSet;
@@ -33,6 +35,7 @@ fn a_new_piece_of_a_source_goes_to_one_child_at_first() {
         uploads.apply(
             at(0),
             UploadEvent::Watched {
+                is_window: false,
                 child: UploadChildId(child),
                 holding: holding(&held, true),
             },
@@ -64,7 +67,14 @@ fn layers_of_one_piece_go_to_all_children_in_turn() {
         };
         for child in 0..4 {
             let (child, holding) = (UploadChildId(child), of_layer(&none));
-            uploads.apply(at(0), UploadEvent::Watched { child, holding });
+            uploads.apply(
+                at(0),
+                UploadEvent::Watched {
+                    is_window: false,
+                    child,
+                    holding,
+                },
+            );
         }
         uploads.apply(at(1), UploadEvent::Has(of_layer(&all)));
         let mut owners = (0..4).filter(|child| {
@@ -100,6 +110,7 @@ fn ask_for(
     uploads.apply(
         at(ms),
         UploadEvent::Asked {
+            is_window: false,
             request,
             child: UploadChildId(child),
             priority: if awaited {
@@ -201,6 +212,7 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
     let ask = |uploads: &mut Uploads, now, number, want: Range<u32>, held: &PieceSet| {
         let want = [want];
         let event = UploadEvent::Asked {
+            is_window: false,
             request: number,
             child: UploadChildId(number),
             priority: Priority::Awaited,
@@ -272,6 +284,7 @@ fn ask_large(
 ) -> Vec<UploadAction> {
     let held = PieceSet::full(100);
     let event = UploadEvent::Asked {
+        is_window: false,
         request,
         child: UploadChildId(request),
         priority,
@@ -335,4 +348,67 @@ fn runs_are_longer_while_only_one_child_is_served() {
         let actions = ask(&mut uploads, 1000, request, child, 0..4);
         assert_eq!(actions, [UploadAction::Send { request, pieces }]);
     }
+}
+
+/// A child with a window asks a complete source for one of 64 pieces.
+fn ask_in_window(uploads: &mut Uploads, ms: u64, child: u64, piece: u32) -> Vec<UploadAction> {
+    let held = PieceSet::full(64);
+    let event = UploadEvent::Asked {
+        request: child,
+        child: UploadChildId(child),
+        priority: Priority::Awaited,
+        is_window: true,
+        holding: holding(&held, true),
+        want: &[piece..piece + 1],
+    };
+    uploads.apply(at(ms), event)
+}
+
+#[test]
+fn three_windows_are_served_at_a_time_and_unsent_pieces_first() {
+    let mut uploads = Uploads::new(16);
+    let started = [(1, 0), (2, 0), (3, 0), (4, 0), (5, 9)]
+        .map(|(child, piece)| ask_in_window(&mut uploads, 0, child, piece).len());
+    assert_eq!(started, [1, 1, 1, 0, 0]);
+    let next = uploads.apply(at(5), UploadEvent::Sent { request: 1 });
+    assert_eq!(
+        next,
+        [UploadAction::Send {
+            request: 5,
+            pieces: 9..10
+        }]
+    );
+    // The other children have stalled.
+    assert_eq!(
+        until_action(
+            &mut uploads,
+            UploadAction::Send {
+                request: 4,
+                pieces: 0..1
+            }
+        ),
+        WINDOW_TURN
+    );
+}
+
+#[test]
+fn no_piece_is_reserved_for_a_window_or_withheld_from_it() {
+    let mut uploads = Uploads::new(16);
+    let (none, all) = (PieceSet::empty(4), PieceSet::full(4));
+    for (child, is_window) in [(1, true), (2, false)] {
+        let (child, holding) = (UploadChildId(child), holding(&none, true));
+        uploads.apply(
+            at(0),
+            UploadEvent::Watched {
+                child,
+                is_window,
+                holding,
+            },
+        );
+    }
+    uploads.apply(at(1), UploadEvent::Has(holding(&all, true)));
+    assert_eq!(
+        [1, 2].map(|child| uploads.withheld(at(2), &task(), UploadChildId(child))),
+        [None, None]
+    );
 }

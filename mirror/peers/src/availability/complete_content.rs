@@ -1,5 +1,5 @@
 //! The availability stream for complete content: all pieces with their signed hashes. If the hashes
-//! were lost, as with a damaged index, children get heartbeats until they are computed again. A seed also
+//! are missing, as for a runtime's old layer, a child that asks for them gets heartbeats until they are computed. A seed also
 //! computes and signs the hashes that it has from mirrors, since nodes without room can use only trusted ones.
 
 use std::io;
@@ -19,14 +19,15 @@ use tokio::time::timeout;
 use crate::PeerServerState;
 use crate::availability::{STATE_RUNS_PER_FRAME, runs_in_frame};
 
-pub(crate) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
+pub(crate) fn frames(serving: &PeerServerState, content: StoredContent, may_hash: bool) -> Body {
     let downloads = serving.downloads.clone();
     let meanwhile = match downloads.piece_map(&content) {
         Some(map) if downloads.should_sign_again(&map.runs) => {
             Some(Ok(map_frames(content.size(), &map, false)))
         }
         Some(map) => return Body::from(complete_frames(content.size(), &map)),
-        None => None,
+        None if may_hash => None,
+        None => return Body::from(complete_frames(content.size(), &PieceMap::default())),
     };
     let state = Some((
         Box::pin(downloads.rebuild_piece_map(&content)),

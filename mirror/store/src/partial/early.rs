@@ -79,21 +79,15 @@ impl PartialState {
 }
 
 impl PartialContent {
-    /// Fills `buffer` with the first `length` bytes of a piece, which were written in parts.
-    pub async fn read_parts<B>(
-        &self,
-        index: u32,
-        length: usize,
-        mut buffer: B,
-    ) -> Result<B, StoreError>
+    /// Fills `buffer` with the first bytes of a piece, which were written in parts.
+    pub async fn read_parts<B>(&self, index: u32, mut buffer: B) -> Result<B, StoreError>
     where
-        B: AsMut<Vec<u8>> + Send + 'static,
+        B: AsMut<[u8]> + Send + 'static,
     {
         let shared = self.shared.clone();
         blocking(move || {
             let start = shared.geometry.bytes_of(index).start;
-            shared.check(&(start..start + length as u64))?;
-            buffer.as_mut().resize(length, 0);
+            shared.check(&(start..start + buffer.as_mut().len() as u64))?;
             let read = shared.file.read_exact_at(buffer.as_mut(), start);
             read.map_err(|error| shared.failed("read from", error))?;
             Ok(buffer)

@@ -6,14 +6,14 @@ use bytes::BufMut;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
-    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, Priority, THROTTLED,
+    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, Priority, THROTTLED, WINDOW,
 };
 use darner_proto::timeouts;
 use http::{HeaderMap, HeaderValue, Method, Response};
 use tokio::time::timeout;
 
 use super::connection_pool::PeerResponseBody;
-use super::{PeerError, PeerRequest, Peers, SENDERS, accepted, header};
+use super::{PeerError, PeerRequest, Peers, SENDERS, accepted, add_flags, header};
 
 /// A run has at most this many pieces: 4 MiB of the smallest.
 pub const MAX_RUN: u32 = 16;
@@ -60,7 +60,10 @@ impl Peers {
         let path = self.path(&format!("/tasks/{task}/pieces?want={ranges}"));
         let mut headers = HeaderMap::new();
         headers.insert(CHILD, self.me.clone());
-        add_priority(&mut headers, priority);
+        add_flags(
+            &mut headers,
+            [priority.header(), self.is_window.then_some(WINDOW)],
+        );
         let key = self.private.as_ref().map(|private| &private.key);
         let pending = self.connections.ask(host, (&path, &headers), key);
         let answer = timeout(timeouts::PEER_RESPONSE, pending).await;
@@ -87,12 +90,6 @@ impl Peers {
 fn piece_list(pieces: &[Range<u32>]) -> String {
     let inclusive = |range: &Range<u32>| format!("{}-{}", range.start, range.end - 1);
     pieces.iter().map(inclusive).collect::<Vec<_>>().join(",")
-}
-
-pub(super) fn add_priority(headers: &mut HeaderMap, priority: Priority) {
-    if let Some(name) = priority.header() {
-        headers.insert(name, HeaderValue::from_static("1"));
-    }
 }
 
 /// Parses which run a response carries, and checks that it is part of `want`.

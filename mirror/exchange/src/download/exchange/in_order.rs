@@ -87,11 +87,12 @@ impl PeerExchange {
         })
     }
 
-    /// A seed signs what it has verified.
-    pub(in super::super) fn follows_downloading_seed(&self) -> bool {
+    /// A seed signs what it reads upstream at once. What it fetches with untrusted hashes, it signs after the last byte.
+    pub(in super::super) fn follows_downloading_seed(&self, waits_for_last_byte: bool) -> bool {
         self.links.values().any(|link| {
             link.stream == ParentStreamState::Open
                 && link.host.role == Role::Seed
+                && (waits_for_last_byte || link.untrusted.is_empty())
                 && (link.told.is_answered || link.is_reliable())
         })
     }
@@ -130,10 +131,11 @@ impl PeerExchange {
         let can_send = |link: &ParentLink| {
             core.now >= link.busy_until && self.new_pieces(core, link, taken).is_some()
         };
-        if self
-            .links
-            .values()
-            .any(|link| !self.lags(core.now, link) && can_send(link))
+        if links.iter().any(|link| self.lags(core.now, link))
+            && self
+                .links
+                .values()
+                .any(|link| !self.lags(core.now, link) && can_send(link))
         {
             links.retain(|link| !self.lags(core.now, link));
         }

@@ -45,6 +45,9 @@ pub(super) struct ParentLink {
     pub(super) has: PieceSet,
     /// Piece hashes signed by hosts we do not trust.
     pub(super) untrusted: BTreeMap<u32, Arc<PieceRun>>,
+    pub(super) has_sent_hashes: bool,
+    /// Its stream was opened with a request to compute piece hashes.
+    pub(super) is_hashing: bool,
     pub(super) position: Option<DownloadPosition>,
     /// How long it has lately held up this node's window.
     pub(super) delay: Duration,
@@ -92,6 +95,8 @@ impl ParentLink {
             stream: ParentStreamState::Open,
             has: PieceSet::empty(pieces),
             untrusted: BTreeMap::new(),
+            has_sent_hashes: false,
+            is_hashing: false,
             position: None,
             delay: Duration::ZERO,
             is_owner: false,
@@ -113,6 +118,11 @@ impl ParentLink {
             self.stream,
             ParentStreamState::Open | ParentStreamState::Done
         )
+    }
+
+    /// Whether it holds the content, and has not computed its piece hashes.
+    pub(super) fn lacks_hashes(&self) -> bool {
+        self.stream == ParentStreamState::Done && !self.has_sent_hashes && !self.is_hashing
     }
 
     pub(super) fn is_dropped(&self) -> bool {
@@ -151,11 +161,21 @@ impl ParentLink {
 
     /// Opens its availability stream.
     pub(super) fn subscribe(&mut self, core: &mut DownloadCore) {
-        self.stream = ParentStreamState::Open;
-        self.position = None;
-        self.told = ToldDemand::at_subscription(core);
+        self.open(core, false);
         core.out
             .push(DownloadAction::Subscribe(Host::clone(&self.host)));
+    }
+
+    pub(super) fn request_hashes(&mut self, core: &mut DownloadCore) {
+        self.open(core, true);
+        core.out
+            .push(DownloadAction::RequestHashes(Host::clone(&self.host)));
+    }
+
+    fn open(&mut self, core: &DownloadCore, is_hashing: bool) {
+        (self.stream, self.is_hashing) = (ParentStreamState::Open, is_hashing);
+        self.position = None;
+        self.told = ToldDemand::at_subscription(core);
     }
 
     pub(super) fn is_retry_due(&self, now: Duration) -> bool {
