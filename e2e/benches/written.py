@@ -26,11 +26,6 @@ def written(process: subprocess.Popen) -> int:
     return int(Path(f"/proc/{process.pid}/io").read_text().split("write_bytes:")[1].split()[0])
 
 
-def processor_seconds(processes: list[subprocess.Popen]) -> float:
-    fields = [Path(f"/proc/{it.pid}/stat").read_text().split()[13:15] for it in processes]
-    return sum(int(ticks) for pair in fields for ticks in pair) / os.sysconf("SC_CLK_TCK")
-
-
 def measure(kind: str, registry_port: int, *login: str) -> None:
     containerd = rig.start_containerd()
     content = f'store.runtime_content = "{WORK}/containerd/io.containerd.content.v1.content"'
@@ -42,13 +37,13 @@ def measure(kind: str, registry_port: int, *login: str) -> None:
         url = f"http://127.0.0.{holder}:7420/v2/layer/blobs/{digest}?ns=registry.test"
         run("curl", "--silent", "--fail", "--noproxy", "*", "--output", os.devnull, *login, url)
     time.sleep(5)
-    own, ours, theirs = written(mirrors[2]), processor_seconds(mirrors), processor_seconds([containerd])
+    own, ours, theirs = written(mirrors[2]), rig.cpu_seconds(mirrors), rig.cpu_seconds([containerd])
     began = time.monotonic()
     rig.ctr("content", "fetch", *login, rig.hosts_flag("hosts", "http://127.0.0.3:7420"), "registry.test/layer:1")
     seconds = time.monotonic() - began
     time.sleep(LATER_SECONDS)
     copies = [count / (MEGABYTES * 1e6) for count in (written(mirrors[2]) - own, written(containerd))]
-    ratio = (processor_seconds(mirrors) - ours) / (processor_seconds([containerd]) - theirs)
+    ratio = (rig.cpu_seconds(mirrors) - ours) / (rig.cpu_seconds([containerd]) - theirs)
     memory = rig.peak_memory(mirrors[2])
     print(f"| {kind} | {copies[0]:.3f} | {copies[1]:.3f} | {seconds:.1f} | {ratio:.2f} | {memory} |", flush=True)
     for process in (*mirrors, containerd):

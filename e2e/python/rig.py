@@ -63,6 +63,11 @@ def peak_memory(process: subprocess.Popen) -> int:
     return int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) // 1024
 
 
+def cpu_seconds(processes: list[subprocess.Popen]) -> float:
+    fields = [Path(f"/proc/{it.pid}/stat").read_text().split()[13:15] for it in processes]
+    return sum(int(ticks) for pair in fields for ticks in pair) / os.sysconf("SC_CLK_TCK")
+
+
 def start_registry(port: int, **more: dict) -> None:
     """All registries have the same images."""
     storage = {"filesystem": {"rootdirectory": f"{WORK}/registry"}}
@@ -90,15 +95,16 @@ def start_member(number: int, registry: str, more: str = "", of_registry: str = 
     return process
 
 
-def start_containerd(*prefix: str) -> subprocess.Popen:
-    socket = WORK / "containerd.sock"
+def start_containerd(*prefix: str, name: str = "containerd") -> subprocess.Popen:
+    socket = WORK / f"{name}.sock"
     socket.unlink(missing_ok=True)
     settings = f"""version = 2
-        root = "{WORK}/containerd"
+        root = "{WORK}/{name}"
+        state = "/run/{name}"
         disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]
         grpc.address = "{socket}"
     """
-    process = start("containerd", *prefix, "containerd", "--config", write("containerd.toml", settings))
+    process = start(name, *prefix, "containerd", "--config", write(f"{name}.toml", settings))
     wait_until(socket.exists, "containerd")
     return process
 
@@ -109,8 +115,8 @@ def hosts_flag(name: str, url: str) -> str:
     return f"--hosts-dir={WORK / name}"
 
 
-def ctr(*words: str, prefix: tuple[str, ...] = ()) -> None:
-    run(*prefix, "ctr", f"--address={WORK}/containerd.sock", *words)
+def ctr(*words: str, prefix: tuple[str, ...] = (), name: str = "containerd") -> None:
+    run(*prefix, "ctr", f"--address={WORK}/{name}.sock", *words)
 
 
 def push(name: str, tag: str, *layers: Path, can_unpack: bool = True) -> None:
