@@ -241,6 +241,34 @@ fn a_plain_read_pauses_for_other_downloads_and_goes_on() {
 }
 
 #[test]
+fn a_paused_plain_read_serves_a_resumed_pull_but_no_range_further_on() {
+    for (first, is_kept) in [(2, true), (20, false)] {
+        let mut download = download(40);
+        download.apply(at(0), lease(1, vec![0..40]));
+        let (read, ranged, server) = (1, false, BlobServer::Registry);
+        let answered = DownloadEvent::ReadAnswered {
+            read,
+            ranged,
+            server,
+        };
+        download.apply(at(1), answered);
+        for index in 0..4 {
+            download.apply(at(1), DownloadEvent::ReadPiece { index });
+        }
+        download.apply(at(2), DownloadEvent::Leeway(Leeway::Paused));
+        download.apply(at(252), DownloadEvent::Tick);
+        let (reader, pieces) = (1, vec![first..40]);
+        let actions = download.apply(at(300), DownloadEvent::Ranges { reader, pieces });
+        let is_cancelled = actions.contains(&DownloadAction::CancelRead(read));
+        assert_eq!(
+            (!is_cancelled, reads(&actions).is_empty()),
+            (is_kept, is_kept),
+            "{actions:?}"
+        );
+    }
+}
+
+#[test]
 fn a_prefetch_is_probed_early_so_that_its_late_client_gets_ranges() {
     let bytes = |read, reads| DownloadEvent::ReadBytes {
         read,

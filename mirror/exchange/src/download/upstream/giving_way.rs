@@ -79,7 +79,7 @@ impl UpstreamReader {
 }
 
 /// The pieces that a read receives, while clients wait, before the first one that they need most.
-fn unneeded_pieces(core: &DownloadCore, read: &RunningRangeRead) -> u32 {
+pub(super) fn unneeded_pieces(core: &DownloadCore, read: &RunningRangeRead) -> u32 {
     let (Some(awaited), RangeReadStage::Answered { .. }) = (core.demand.allowed(), read.stage)
     else {
         return 0;

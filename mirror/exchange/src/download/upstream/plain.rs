@@ -23,6 +23,7 @@ use std::time::Duration;
 use darner_mirror_limits::upstream::SMALL_BLOB;
 use darner_proto::piece_set::PieceSet;
 
+use super::giving_way::unneeded_pieces;
 use super::ranges::is_divisible;
 use super::{
     DownloadAction, DownloadCore, LaterRequests, RunningRangeRead, UpstreamReader, is_held,
@@ -535,8 +536,11 @@ impl UpstreamReader {
                 let both = range.start.max(plain.response.start)..range.end.min(plain.response.end);
                 !is_held(core, &both)
             };
-            // Urgent pieces would have to wait behind it.
-            let is_in_the_way = is_alone && !core.demand.urgent().is_empty();
+            // A client that resumes a pull needs its next piece. Other urgent pieces would have to wait behind it.
+            let is_behind = |read: &RunningRangeRead| unneeded_pieces(core, read) > 0;
+            let is_in_the_way = is_alone
+                && !core.demand.urgent().is_empty()
+                && plain.paused.as_ref().is_none_or(is_behind);
             if is_in_the_way || !assigned.iter().any(has_missing) {
                 self.cancel_reads(core, |other, _| other == number);
             } else if (is_alone || has_lost_probe) && !core.demand.is_paused() {
