@@ -93,12 +93,13 @@ impl ImageJob<'_> {
         format!("{}-{part}", self.name)
     }
 
-    /// Returns whether any layer is missing.
+    /// Returns whether any layer was missing. Even if other pulls have committed them since, the config needs its sync.
     async fn await_admission(&self) -> Result<bool> {
+        let mut has_waited = false;
         loop {
             let (layers, refusal) = self.missing_layers().await?;
             if layers.is_empty() {
-                return refusal.map(|()| false);
+                return refusal.map(|()| has_waited);
             }
             let layers = Vec::from_iter(layers.iter().map(|it| MissingLayer {
                 chain_id: it.chain_id,
@@ -132,6 +133,7 @@ impl ImageJob<'_> {
                     return Err(shared.classify(UnpackObstacle::Shared));
                 }
             }
+            has_waited = true;
             self.progress.advance();
         }
     }
