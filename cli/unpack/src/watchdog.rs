@@ -171,8 +171,10 @@ impl Watchdog {
     ) -> Result<()> {
         let microseconds = interval.as_micros() as u64;
         let cores = own.running as f64 / microseconds as f64;
-        // containerd would unpack from the start, so a job that is nearly done needs less to win.
-        let remaining = 1.0 - counts.received as f64 / counts.expected.max(1) as f64;
+        // containerd would unpack from the start, so a job that is nearly done needs less to win. A job that only waits for
+        // another has nothing left: if it gave up, containerd would take over the other job's layers too.
+        let remaining =
+            counts.expected.saturating_sub(counts.received) as f64 / counts.expected.max(1) as f64;
         let is_starved = own.is_starved(microseconds)
             && cores < self.min_cores * remaining * self.speed_of_containerd(own, containerd);
         self.starved_for = if is_starved {
@@ -280,6 +282,11 @@ mod tests {
     fn a_starved_job_gives_up_unless_it_is_nearly_done() {
         assert_eq!(gives_up(100_000, 3_000_000, at_percent(10)), Some(0));
         assert_eq!(gives_up(100_000, 3_000_000, at_percent(90)), None);
+        let without_layers = |steps| ProgressCounts {
+            steps,
+            ..ProgressCounts::default()
+        };
+        assert_eq!(gives_up(100_000, 3_000_000, without_layers), None);
     }
 
     #[test]
