@@ -143,7 +143,7 @@ fastUnpack:
   # auto: that of containerd, k3s, RKE2 or k0s.
   containerdSocket: auto
   # No limits: it uses all idle cores during a pull, and a memory limit would count the page cache of the unpacked files.
-  # On nodes whose CPUs are saturated, it gains only with a request of 500m.
+  # On nodes whose CPUs are saturated, it gains only with a request of at least 500m.
   resources:
     requests: { cpu: 10m, memory: 128Mi }
   # That page cache invites eviction. Unless mirror.priorityClassName is set, mirrors get a class that preempts no pod.
