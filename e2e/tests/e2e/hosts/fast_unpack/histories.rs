@@ -20,15 +20,11 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::equality::{check_equal, pull_and_describe};
-use super::has_shared_slots;
 use super::node::{UnpackingNode, kill_containerd, start_unpacker};
 
 const MIB: usize = 1 << 20;
 const LINK_BYTES_PER_SECOND: u64 = 5_000_000;
 const MAX_EXCESS: f64 = 1.1;
-/// If pulls share download slots, containerd may take a layer over only after the mirror has ended its download for lack of a
-/// client. The bytes that were on their way are then sent again.
-const IN_FLIGHT_BYTES: f64 = (4 * MIB) as f64;
 /// Like the kubelet, the test repeats a failed pull.
 const MAX_ROUNDS: usize = 4;
 
@@ -150,6 +146,7 @@ impl History {
         is_on: bool,
     ) -> Result<UnpackingNode> {
         let (mut disturbances, mut rounds) = (self.disturbances.iter(), 0);
+        let mut has_restarted = false;
         loop {
             let UnpackingNode {
                 unpacker,
@@ -170,6 +167,17 @@ impl History {
                     match disturbance {
                         Disturbance::RegistryPauses => upstream.pause(Duration::from_secs(3)),
                         Disturbance::MirrorIsKilled => {
+                            // While containerd restarts, the mirror downloads on. A kill right afterwards costs that lead,
+                            // with the option or without it, so the restart's duration would decide the comparison.
+                            let content =
+                                containerd.root().join("io.containerd.content.v1.content");
+                            wait::until_true("containerd to catch up", || {
+                                let lead = sent_bytes(upstream, images)
+                                    .0
+                                    .saturating_sub(disk_usage(&content));
+                                !has_restarted || lead < MIB as u64
+                            })
+                            .await?;
                             mirror.kill()?;
                             mirror.restart().await?;
                             containerd.fall_back(
@@ -190,8 +198,6 @@ impl History {
                         }
                         Disturbance::UnpackerIsKilled => {}
                         Disturbance::ContainerdIsKilled => {
-                            // Otherwise the mirror gains a lead that depends on the time of the restart, and loses it if it is killed.
-                            upstream.throttle(Some(LINK_BYTES_PER_SECOND / 50));
                             return kill_containerd(containerd).await.map(|()| true);
                         }
                     }
@@ -202,7 +208,7 @@ impl History {
             rounds += 1;
             if is_killed? {
                 node = node.restart_containerd().await?;
-                upstream.throttle(Some(LINK_BYTES_PER_SECOND));
+                has_restarted = true;
             } else if pulled.iter().all(Result::is_ok) {
                 return Ok(node);
             }
@@ -285,13 +291,8 @@ fn disturbed_pulls_give_the_same_files_and_cost_no_more_than_without_the_option(
             history.disturbances
         );
         check_equal(&on.files, &off.files).unwrap();
-        let resent = if has_shared_slots(release) {
-            IN_FLIGHT_BYTES / off.registry_bytes as f64
-        } else {
-            0.0
-        };
         assert!(
-            ratios[0] <= MAX_EXCESS + resent && ratios[1] <= MAX_EXCESS,
+            ratios[0] <= MAX_EXCESS && ratios[1] <= MAX_EXCESS,
             "{release:?}, seed {seed}: {ratios:?}, {history:?}"
         );
     }
