@@ -2,11 +2,12 @@
 
 import json
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import PRIVATE, Cluster, Node, run, wait_for
 from platforms import container_root
-from release import helm
+from release import helm, kubectl
 from starts import TIMEOUT, apply, create_team, pod, team, uninstall
 
 VALUES = [
@@ -73,6 +74,27 @@ def killed_in_a_pull(cluster: Cluster, node: Node) -> None:
     wait_for("the removal of staged files", TIMEOUT, lambda: "darner" not in ctr(node, "snapshots", "ls"))
 
 
+def frozen_in_a_pull(cluster: Cluster, node: Node) -> None:
+    """The frozen process has locked the layer, so the pull ends only after the liveness probe has failed."""
+    image = "docker.io/fast/frozen:1"
+    cluster.push(image, 30)
+    process = container_root(node, "fast-unpack").split("/")[2]
+    with ThreadPoolExecutor() as threads:
+        pull = threads.submit(node.pull, image)
+        wait_for_ingests(node, 1)
+        node.run("kill", "-STOP", process)
+        began = time.monotonic()
+        try:
+            wait_for("the end of the frozen process", 30, lambda: process not in node.run("ls", "/proc").split())
+        finally:
+            node.run("kill", "-CONT", process, check=False)
+        print(f"        the kubelet has ended the frozen process after {time.monotonic() - began:.0f} s", flush=True)
+        pull.result()
+    assert "does not respond" in record(node, image)["reason"]
+    assert "fast-unpack failed liveness probe" in kubectl("get", "events")
+    wait_for("the removal of staged files", TIMEOUT, lambda: "darner" not in ctr(node, "snapshots", "ls"))
+
+
 def garbage_collected(node: Node, image: str) -> None:
     """The kubelet counts and removes images with these two calls."""
 
@@ -104,6 +126,7 @@ def fast_unpack(cluster: Cluster) -> None:
     small_pull_passes(cluster, old, new)
     killed_in_a_pull(cluster, old)
     garbage_collected(new, "docker.io/fast/large:4")
+    frozen_in_a_pull(cluster, new)
     uninstall()
     for node in cluster.nodes:
         start_pod(f"fast-later-{node.name}", node, images["public"], policy="Never")
