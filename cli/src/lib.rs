@@ -23,6 +23,7 @@ mod fast_unpack;
 mod flags;
 mod get;
 mod grammar;
+mod helm_test;
 mod help;
 mod http_clients;
 mod import;
@@ -85,6 +86,9 @@ enum DarnerCommand {
     /// Run the Kubernetes controller, which removes the startup taint of nodes
     #[command(hide = true)]
     Controller(run::RoleArgs),
+    /// Wait for the pods of `helm test`
+    #[command(hide = true)]
+    HelmTest(helm_test::HelmTestArgs),
     /// Show how a small cluster on this machine pulls an image
     Demo(demo::DemoArgs),
     /// Pull images into an OCI image layout, with or without a mirror
@@ -214,6 +218,7 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Scheduler(args) => scheduler::run(args).await,
             DarnerCommand::Manager(args) => manager::run(args).await,
             DarnerCommand::Controller(args) => controller::run(args).await,
+            DarnerCommand::HelmTest(args) => helm_test::run(args).await,
             DarnerCommand::Demo(args) => demo::run(args).await,
             DarnerCommand::Pull(args) => run::interruptible(pull::run(args)).await,
             DarnerCommand::Get(args) => run::interruptible(get::run(*args)).await,

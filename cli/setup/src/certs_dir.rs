@@ -20,7 +20,7 @@ pub(crate) fn node_config(node: &HostRoot) -> &'static Path {
     Path::new(moved.unwrap_or(CONFIG))
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct CertsDirArgs {
     /// containerd's directory of hosts.toml files
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]

@@ -21,10 +21,10 @@ use crate::step::FileStep;
 pub struct DiscardLayersArgs {
     /// The new value
     #[arg(action = ArgAction::Set)]
-    discard: bool,
+    pub(crate) discard: bool,
     /// The directory with the host's etc/containerd
     #[arg(long, value_name = "DIR", default_value = "/")]
-    root: PathBuf,
+    pub(crate) root: PathBuf,
 }
 
 impl DiscardLayersArgs {

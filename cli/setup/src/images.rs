@@ -40,7 +40,7 @@ pub struct RuntimeImagesArgs {
     pub(crate) metadata: PathBuf,
     /// Choose among the containerds in DIR/*, each with the directories metadata and content, and link DIR/content to its content
     #[arg(long, value_name = "DIR", conflicts_with = "metadata")]
-    choose_in: Option<PathBuf>,
+    pub(crate) choose_in: Option<PathBuf>,
     /// The list to write
     #[arg(
         long,

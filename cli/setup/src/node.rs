@@ -21,12 +21,14 @@ use crate::options::{MirrorUpstream, SetupOptions};
 use crate::step::FileStep;
 use crate::trust_store::TrustStoreArgs;
 
+mod init;
 #[cfg(test)]
 mod tests;
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     HostsFile(HostsFile),
+    InitPod(init::InitPodArgs),
     #[command(hide = true)]
     NodeFiles(NodeFilesArgs),
     DataDir(DataDir),
@@ -97,6 +99,7 @@ impl NodeCommand {
             Self::HostsFile(file) if file.remove => return file.revert(),
             Self::HostsFile(file) => return file.run(ask_mirror).await,
             Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
+            Self::InitPod(init) => return init.run(),
             Self::NodeFiles(files) => return Ok(files.run()),
             Self::DiscardLayers(discard) => return discard.run(),
             Self::TrustStore(store) => return Ok(copy_authorities(store)),
@@ -188,8 +191,9 @@ pub fn mirror_url(text: &str) -> Result<String, Invalid> {
 fn owner(text: &str) -> Result<DataDirOwner, Invalid> {
     let parsed = text.split_once(':').and_then(|(user, group)| {
         Some(DataDirOwner {
-            user: user.parse().ok()?,
-            group: group.parse().ok()?,
+            // To the kernel, the highest id means "leave unchanged".
+            user: user.parse().ok().filter(|id| *id != u32::MAX)?,
+            group: group.parse().ok().filter(|id| *id != u32::MAX)?,
         })
     });
     parsed.ok_or_else(|| Invalid::new("owner", "is not UID:GID, two numbers"))

@@ -1,4 +1,4 @@
-//! `darner setup node-files`: the init container that sees the node's `/etc`, so that the long-running containers need not.
+//! `darner setup node-files`: the step of the init container that sees the node's `/etc`, so that the long-running containers need not.
 //!
 //! A DaemonSet has the same volumes on all nodes. But the directory of `hosts.toml` files differs between nodes, and a pod does
 //! not start if a volume cannot be created in a read-only `/etc`. So the sidecar's volumes are paths in a directory of links,
@@ -28,14 +28,14 @@ const CERTS: &str = "certs.d";
 #[derive(Debug, Args)]
 pub struct NodeFilesArgs {
     #[command(flatten)]
-    directory: CertsDirArgs,
+    pub(crate) directory: CertsDirArgs,
     /// Copy containerd's settings and CA certificates here, without credentials; may be repeated
     #[arg(long, value_name = "DIR", required = true)]
-    copy_to: Vec<PathBuf>,
+    pub(crate) copy_to: Vec<PathBuf>,
     /// Create the found directory, and link DIR/containerd/certs.d to it. Do the same for /etc/docker/certs.d and
     /// DIR/docker/certs.d, if containerd reads that too
     #[arg(long, value_name = "DIR", requires = "find_certs_dir")]
-    links: Option<PathBuf>,
+    pub(crate) links: Option<PathBuf>,
 }
 
 /// Whether the sidecar's two linked mounts still are the node's directories.

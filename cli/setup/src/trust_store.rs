@@ -25,7 +25,7 @@ const END: &str = "-----END CERTIFICATE-----";
 pub struct TrustStoreArgs {
     /// Where the node's /etc is mounted, without the /etc
     #[arg(long, value_name = "DIR", default_value = "/")]
-    root: PathBuf,
+    pub(crate) root: PathBuf,
     /// The file to write
     #[arg(
         long,

@@ -82,6 +82,64 @@ fn no_temporary_directory_is_needed() {
 }
 
 #[test]
+fn the_init_container_writes_into_the_data_directory_only_as_its_owner() {
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name| directory.path().join(name);
+    let own = fs::metadata(path("")).unwrap();
+    let is_root = own.uid() == 0;
+    let (user, group) = if is_root {
+        (65532, 65532)
+    } else {
+        (own.uid(), own.gid())
+    };
+    for name in ["etc/ssl/certs", "containerds/one", "roots"] {
+        fs::create_dir_all(path(name)).unwrap();
+    }
+    for name in ["", "containerds"] {
+        fs::set_permissions(path(name), fs::Permissions::from_mode(0o777)).unwrap();
+    }
+    let certificate = "-----BEGIN CERTIFICATE-----\na\n-----END CERTIFICATE-----\n";
+    fs::write(path("etc/ssl/certs/a.pem"), certificate).unwrap();
+    let run = || {
+        let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
+        command.args([
+            "setup",
+            "init-pod",
+            "data",
+            "--trust-store",
+            "--copy-to=copy",
+        ]);
+        command.args([
+            "--choose-in=containerds",
+            &format!("--owner={user}:{group}"),
+        ]);
+        command.arg("--root").arg(path("")).current_dir(path(""));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let output = run();
+    assert!(!output.contains("warning"), "{output}");
+    for name in [
+        "data",
+        "data/runtime-images",
+        "data/node-authorities/all.pem",
+    ] {
+        assert_eq!(fs::metadata(path(name)).unwrap().uid(), user, "{name}");
+    }
+    let copied = fs::read_to_string(path("data/node-authorities/all.pem"));
+    assert_eq!(copied.unwrap(), certificate);
+    assert!(path("copy/etc").is_dir() && path("containerds/content").is_symlink());
+    if is_root {
+        fs::remove_dir_all(path("data/node-authorities")).unwrap();
+        symlink(path("roots"), path("data/node-authorities")).unwrap();
+        assert!(run().contains("warning"));
+        assert!(!path("roots/all.pem").exists());
+    }
+}
+
+#[test]
 fn unreadable_metadata_of_containerd_stops_no_pod_and_keeps_the_list() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name| directory.path().join(name);

@@ -19,6 +19,7 @@ mod daemon_set;
 mod endpoint_slices;
 mod events;
 mod secret;
+mod test_pods;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use daemon_set::DaemonSet;
 pub use endpoint_slices::KubernetesService;
 pub use events::{KubernetesEvent, NodeEvents, node_reference, node_status};
 pub use secret::{KubernetesSecret, cluster_key};
+pub use test_pods::{TestProgress, test_progress};
 pub use topology::add_topology_labels;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
