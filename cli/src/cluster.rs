@@ -114,6 +114,7 @@ pub(crate) enum ClusterCommand {
     /// Show the running tasks, and keep updating
     Top(ApiCommand<tasks::TopArgs>),
     /// Pre-pull images, models and files onto nodes
+    #[command(visible_alias = "pre-pull")]
     Preheat(ApiCommand<jobs::PreheatArgs>),
     /// Show, cancel and retry pre-pull jobs
     #[command(visible_alias = "jobs")]

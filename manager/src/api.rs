@@ -121,6 +121,7 @@ fn routes() -> Vec<ApiRoute> {
         route!(get "/removals/{number}", removals::show(number: Path) => ok),
         route!(get "/removals/{number}/events", removals::events(number: Path) => stream),
         route!(get "/rollout", rollout::show(query: Query) => ok),
+        route!(get "/pod-waits", pulls::pod_waits(query: Query) => ok),
         route!(get "/savings", pulls::savings(query: Query) => ok),
         route!(get "/schedulers", members::schedulers(query: Query) => ok),
         route!(get "/schedules", schedules::list(query: Query) => ok),

@@ -53,6 +53,7 @@ mod text;
 mod tokens;
 mod triggers;
 mod upstreams;
+mod waits;
 
 use gate::PageAccess;
 use layout::PageVisit;

@@ -7,6 +7,8 @@
 //! Nothing is stored and no leader is elected. A pull's pod is named after the pull, so several processes, and one that
 //! has restarted, arrive at the same pods.
 //!
+//! [`pulled`] and [`mirror_pods`] only observe: how long pods wait for images, and which mirrors do not start.
+//!
 //! [`taint`] runs only in `darner controller`: a node must not wait for the manager's volume or database, and the manager
 //! needs no right to edit nodes.
 
@@ -16,19 +18,23 @@ use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, KubernetesError, KubernetesEvent};
 use futures_util::{StreamExt as _, stream};
+use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 
 use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
 use crate::members::Members;
+use crate::pulls::wait_writer::PodWaitWriter;
 
 mod admission;
 mod driver;
 mod limits;
+pub(crate) mod mirror_pods;
 mod mirrors;
 mod objects;
 mod pods;
 mod pull;
+mod pulled;
 mod queue;
 mod rollouts;
 mod room;
@@ -40,6 +46,8 @@ mod tests;
 mod watch;
 
 use driver::PullDriver;
+use mirror_pods::MirrorPods;
+use pulled::PulledEvents;
 use taint::TaintRemover;
 use watch::ClusterWatch;
 
@@ -83,6 +91,47 @@ pub(crate) fn start_in_manager(
         );
     }
     Ok(())
+}
+
+/// Starts what the manager only reports, and can do without.
+pub(crate) fn observe(
+    settings: &Settings,
+    writer: PodWaitWriter,
+    shutdown: &ProcessShutdown,
+) -> Option<MirrorPods> {
+    let (kubernetes, api) = (&settings.kubernetes, KubernetesApi::of(&settings.gossip));
+    if !kubernetes.pull_events && kubernetes.mirror_daemon_set.is_none() {
+        return None;
+    }
+    let warn = |error: &KubernetesError| {
+        tracing::warn!(
+            error = with_causes(error),
+            "pending mirrors and the waits of pods cannot be reported"
+        );
+    };
+    let client = api.lasting_client().inspect_err(warn).ok()?;
+    let mirrors = kubernetes.mirror_daemon_set.as_deref().and_then(|name| {
+        let (pods, name) = api.locate::<Pod>(name).inspect_err(warn).ok()?;
+        Some(MirrorPods {
+            watch: ClusterWatch::of_mirror_pods(
+                client.clone(),
+                pods.namespace()?.to_owned(),
+                shutdown,
+            ),
+            daemon_set: name.to_owned(),
+        })
+    });
+    if kubernetes.pull_events {
+        let own = kubernetes
+            .mirror_image
+            .as_ref()
+            .map(|it| it.repository.clone());
+        spawn(
+            shutdown,
+            PulledEvents::new(mirrors.clone(), own).run(client, writer),
+        );
+    }
+    mirrors
 }
 
 /// Starts what `[kubernetes]` asks of `darner controller`.

@@ -23,6 +23,7 @@ use crate::imports::Imports;
 use crate::jobs::Jobs;
 use crate::jobs::pins::Pins;
 use crate::jobs::schedules::Schedules;
+use crate::kubernetes::mirror_pods::MirrorPods;
 use crate::members::Members;
 use crate::oidc::OidcLogin;
 use crate::pulls::PullHistory;
@@ -100,6 +101,8 @@ pub(crate) struct Api {
     pub(crate) is_temporary: bool,
     /// The image that new nodes need for their mirror.
     pub(crate) mirror_image: Option<ImageName>,
+    /// `None` outside Kubernetes.
+    pub(crate) mirror_pods: Option<MirrorPods>,
     throttle: Arc<Mutex<Throttle>>,
     started_at: Instant,
     pub(crate) streams: EventStreams,
@@ -169,6 +172,7 @@ impl Api {
             join_address: JoinAddress::default(),
             is_temporary: false,
             mirror_image: None,
+            mirror_pods: None,
             throttle: Arc::default(),
             started_at: Instant::now(),
             streams: EventStreams::new(shutdown.clone()),

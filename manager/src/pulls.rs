@@ -5,16 +5,19 @@
 //! repeated report changes nothing.
 //!
 //! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`, `total_rows` and
-//! `disk_rows` each bound their table. [`darner_api::pulls`] turns their rows into responses.
+//! `disk_rows` each bound their table. `wait_writer` adds how long pods waited.
+//! [`darner_api::pulls`] turns their rows into responses.
 
 use darner_api::pulls::query::{PullFilter, TotalsPeriod};
 use darner_api::pulls::totals::{BypassList, Savings, TotalKind};
 use darner_api::pulls::views::{DiskView, PullView};
+use darner_api::pulls::waits::{PodWaits, WaitSample};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::Repository;
-use darner_proto::pulls::{PullId, PullOutcome, SettingsPlace};
+use darner_proto::pulls::{HOUR_MS, PullId, PullOutcome, SettingsPlace};
 use darner_service::clock::now_ms;
 
+use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::images::Visibility;
 use crate::membership::MemberKey;
@@ -26,10 +29,13 @@ mod record_rows;
 #[cfg(test)]
 pub(crate) mod tests;
 mod total_rows;
+mod wait_rows;
+pub(crate) mod wait_writer;
 pub(crate) mod writer;
 
 pub use record_rows::MAX_RECORD_BYTES;
 pub use total_rows::MAX_REPOSITORIES;
+pub use wait_rows::MAX_WAITS;
 pub use writer::MAX_QUEUED_BYTES;
 
 /// More than the ring of running pulls holds of usual records.
@@ -129,6 +135,52 @@ impl PullHistory {
             by_name,
             limit,
         ))
+    }
+
+    /// The waits of pods in a period, with the `limit` repositories that they waited longest for.
+    pub async fn waits(
+        &self,
+        visibility: Visibility,
+        period: TotalsPeriod,
+        limit: usize,
+    ) -> Result<PodWaits, DatabaseError> {
+        let conditions = SqlConditions::default()
+            .and("ready_at_ms >=", Some(period.first_hour * HOUR_MS))
+            .and("ready_at_ms <", Some(period.end_hour * HOUR_MS));
+        let samples = self.samples(visibility, conditions).await?;
+        let is_partial = samples.len() == wait_rows::MAX_SAMPLES;
+        Ok(PodWaits::new(
+            period,
+            &samples,
+            is_partial,
+            visibility == Visibility::All,
+            limit,
+        ))
+    }
+
+    /// The waits for the images of a repository, the latest first.
+    pub async fn waits_for(
+        &self,
+        visibility: Visibility,
+        repository: &Repository,
+    ) -> Result<Vec<WaitSample>, DatabaseError> {
+        let conditions = SqlConditions::default()
+            .and("repository =", Some(repository.to_string().as_str()))
+            .and(
+                "is_private =",
+                (visibility == Visibility::Public).then_some(0_i64),
+            );
+        self.samples(visibility, conditions).await
+    }
+
+    async fn samples(
+        &self,
+        visibility: Visibility,
+        conditions: SqlConditions,
+    ) -> Result<Vec<WaitSample>, DatabaseError> {
+        let mut connection = self.database.read().await?;
+        let found = wait_rows::latest(&mut connection, visibility, conditions).await;
+        found.map_err(|error| self.database.failed(error))
     }
 
     /// The `limit` registries and causes with the most bypassing pulls.

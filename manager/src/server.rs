@@ -40,6 +40,7 @@ use crate::metrics::ManagerMetrics;
 use crate::oidc::{OidcLogin, ProviderError};
 use crate::operations::{self, Api, ApiParts};
 use crate::pulls::metrics::PullReportMetrics;
+use crate::pulls::wait_writer::PodWaitWriter;
 use crate::pulls::writer::PullReportWriter;
 use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
@@ -208,6 +209,8 @@ impl ManagerInstance {
         served.is_temporary =
             manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
         served.mirror_image = settings.kubernetes.mirror_image.clone();
+        let waits = PodWaitWriter::new(database.clone(), pull_metrics.clone());
+        served.mirror_pods = kubernetes::observe(settings, waits, shutdown);
         let served = Arc::new(served);
         operations::health::metrics::export(&served, registry);
         let tls = tls(manager)?;

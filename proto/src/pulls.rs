@@ -112,6 +112,8 @@ named_enum! {
         NotFound = "not_found",
         /// No source delivered.
         Unavailable = "unavailable",
+        /// The kubelet pulled before the node's mirror was ready. The manager makes these records from the kubelet's events.
+        NotReady = "not_ready",
     }
 }
 
@@ -256,9 +258,11 @@ pub fn bounded_text(text: &str) -> String {
 impl PullProblem {
     pub fn outcome(self) -> PullOutcome {
         match self {
-            Self::NotMirrored | Self::NoCredentials | Self::Busy | Self::PassedOn => {
-                PullOutcome::Bypassed
-            }
+            Self::NotMirrored
+            | Self::NoCredentials
+            | Self::Busy
+            | Self::PassedOn
+            | Self::NotReady => PullOutcome::Bypassed,
             Self::Blocked | Self::Denied | Self::NotFound => PullOutcome::Refused,
             Self::Unavailable => PullOutcome::Failed,
         }

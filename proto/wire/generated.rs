@@ -4078,6 +4078,7 @@ pub enum PullProblem {
     Denied = 6,
     NotFound = 7,
     Unavailable = 8,
+    NotReady = 9,
 }
 impl PullProblem {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4095,6 +4096,7 @@ impl PullProblem {
             Self::Denied => "PULL_PROBLEM_DENIED",
             Self::NotFound => "PULL_PROBLEM_NOT_FOUND",
             Self::Unavailable => "PULL_PROBLEM_UNAVAILABLE",
+            Self::NotReady => "PULL_PROBLEM_NOT_READY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4109,6 +4111,7 @@ impl PullProblem {
             "PULL_PROBLEM_DENIED" => Some(Self::Denied),
             "PULL_PROBLEM_NOT_FOUND" => Some(Self::NotFound),
             "PULL_PROBLEM_UNAVAILABLE" => Some(Self::Unavailable),
+            "PULL_PROBLEM_NOT_READY" => Some(Self::NotReady),
             _ => None,
         }
     }

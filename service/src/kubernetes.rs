@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+/// Whether this process runs in a pod, where a remedy is a value of the chart. The kubelet sets this variable in every container.
+pub fn is_in_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
 /// The name of a service account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesAccount {

@@ -70,6 +70,12 @@ pub(super) fn fraction<N: std::fmt::Display>(part: N, whole: N) -> String {
     format!("{part}/{whole}")
 }
 
+/// Empty if it was not measured.
+pub(super) fn milliseconds(time: Option<u64>) -> String {
+    time.map(darner_api::pulls::views::duration_text)
+        .unwrap_or_default()
+}
+
 pub(super) fn bytes(count: impl Into<Option<u64>>) -> String {
     number(count.into(), |count| ByteSize::b(count).to_string())
 }

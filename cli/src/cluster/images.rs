@@ -94,7 +94,14 @@ fn platform(image: &WithJson<ImageSummary>) -> String {
 }
 
 fn complete_cell(image: &WithJson<ImageSummary>) -> String {
-    let complete = of_all_nodes(image.complete_nodes, image.cluster_nodes, image.nodes);
+    let (nodes, all) = image.complete_on();
+    let mut complete = of_all_nodes(nodes, all, image.nodes);
+    if nodes < image.complete_nodes {
+        complete += &format!(
+            ", {}",
+            darner_api::pulls::views::count_text(image.complete_seeds as u64, "seed")
+        );
+    }
     match image.nodes_elsewhere {
         elsewhere @ 1.. => format!("{complete} ({elsewhere} at another manager)"),
         _ => complete,

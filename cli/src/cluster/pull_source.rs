@@ -8,6 +8,7 @@ use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullQuery};
 use darner_api::pulls::totals::{BypassList, Savings};
 use darner_api::pulls::views::{DiskView, PullView};
+use darner_api::pulls::waits::PodWaits;
 use darner_proto::id::HostId;
 use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId, SettingsPlace};
 use darner_service::clock::now_ms;
@@ -153,6 +154,23 @@ impl PullSource {
                 savings.summary += &bypasses.note_for_savings();
                 Ok(WithJson::of(savings))
             }
+        }
+    }
+
+    /// `None` from a mirror, and from managers up to 0.4.0.
+    pub(super) async fn pod_waits(
+        &self,
+        query: &PeriodQuery,
+    ) -> Result<Option<WithJson<PodWaits>>, ClientError> {
+        let Self::Manager(client) = self else {
+            return Ok(None);
+        };
+        match ask(client, "/api/v1/pod-waits", query).await {
+            Err(ClientError::Refused {
+                status: StatusCode::NOT_FOUND,
+                ..
+            }) => Ok(None),
+            waits => waits.map(Some),
         }
     }
 

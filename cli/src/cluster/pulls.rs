@@ -20,7 +20,7 @@ use super::output::print_line;
 use super::pull_source::{self};
 use super::savings::{PeriodArgs, print_answer};
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
-use super::table::{CliTable, column};
+use super::table::{ApiTable, CliTable, column};
 use super::with_json::WithJson;
 use super::{ClusterFlags, live_names};
 use crate::run::say;
@@ -37,7 +37,7 @@ const PULLS: ApiCollection<PullView> = ApiCollection {
             column("IMAGE", Shorten, name_cell),
             column("NODE", Omit, |it| it.node.clone()),
             column("OUTCOME", Keep, |it| it.text("/outcome")),
-            column("TOOK", Keep, |it| duration_text(it.record.duration_ms)),
+            column("DOWNLOAD", Keep, |it| cells::milliseconds(it.download_ms())),
             column("WAITED FOR", Keep, |it| it.text("/waited_for")),
             column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
             column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
@@ -45,6 +45,33 @@ const PULLS: ApiCollection<PullView> = ApiCollection {
             column("WHY", Below, reason_cell),
         ],
     },
+};
+
+/// For pulls of which some have a kubelet's event.
+const PULLS_OF_PODS: ApiTable<PullView> = CliTable {
+    id: PULLS.table.id,
+    columns: &[
+        column("ID", Keep, |it| it.record.id.to_string()),
+        column("IMAGE", Shorten, name_cell),
+        column("NODE", Omit, |it| it.node.clone()),
+        column("OUTCOME", Keep, |it| it.text("/outcome")),
+        column("READY IN", Keep, |it| {
+            cells::milliseconds(it.pod_wait.as_ref().map(|it| it.ready_ms))
+        }),
+        column("QUEUED", Omit, |it| {
+            cells::milliseconds(it.pod_wait.as_ref().map(|it| it.queued_ms))
+        }),
+        column("DOWNLOAD", Keep, |it| cells::milliseconds(it.download_ms())),
+        column("AFTER IT", Keep, |it| {
+            cells::milliseconds(it.pod_wait.as_ref().and_then(|it| it.after_download_ms))
+        }),
+        column("WAITED FOR", Omit, |it| it.text("/waited_for")),
+        column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
+        column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
+        column("MOST FROM", Omit, source_cell),
+        column("POD", Below, pod_cell),
+        column("WHY", Below, reason_cell),
+    ],
 };
 
 struct LayerRow {
@@ -105,6 +132,13 @@ fn name_cell(pull: &WithJson<PullView>) -> String {
         ""
     };
     format!("{}{kind}", pull.name)
+}
+
+fn pod_cell(pull: &WithJson<PullView>) -> String {
+    pull.pod_wait
+        .as_ref()
+        .map(|it| it.pod_name())
+        .unwrap_or_default()
 }
 
 fn reason_cell(pull: &WithJson<PullView>) -> String {
@@ -219,7 +253,15 @@ impl PullsCommand {
                     sort: Some(self.sort),
                 };
                 let (pulls, has_more) = source.pulls(&query).await?;
-                output.list(&PULLS.table, pulls);
+                let has_pods = pulls.iter().any(|it| it.pod_wait.is_some());
+                output.list(
+                    if has_pods {
+                        &PULLS_OF_PODS
+                    } else {
+                        &PULLS.table
+                    },
+                    pulls,
+                );
                 crate::grammar::note_if_filter_is_verb("pulls", query.name.as_deref());
                 if has_more {
                     say(format_args!(
@@ -244,6 +286,7 @@ fn print_pull(pull: &WithJson<PullView>) {
         ("IMAGE", name_cell(pull)),
         ("DIGEST", cells::optional(&pull.record.digest)),
         ("NODE", pull.node.clone()),
+        ("POD", pod_cell(pull)),
         ("CLIENT", pull.record.client.clone()),
         ("REASON", pull.record.resolution.clone()),
         ("STARTED", cells::time(pull.record.started_ms)),

@@ -10,13 +10,13 @@ use darner_service::values::show_duration;
 use reqwest::Method;
 use tokio::time::{sleep, timeout};
 
-use super::cells::printable;
+use super::cells::{milliseconds, printable};
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::live_names;
 use super::nodes::NodeSelection;
 use super::output::print_line;
-use super::table::ColumnFit::Keep;
+use super::table::ColumnFit::{Below, Keep};
 use super::table::{ApiTable, CliTable, column};
 use super::with_json::{WithJson, set_field};
 use crate::run::say;
@@ -30,6 +30,34 @@ const NODES: ApiTable<RolloutNode> = CliTable {
         column("NODE", Keep, |it| it.node.clone()),
         column("SEED", Keep, |it| it.seed.to_string()),
         column("STATE", Keep, |it| it.text("/state")),
+    ],
+};
+
+/// For nodes of which some have a kubelet's event.
+const NODES_WITH_PODS: ApiTable<RolloutNode> = CliTable {
+    id: NODES.id,
+    columns: &[
+        column("NODE", Keep, |it| it.node.clone()),
+        column("SEED", Keep, |it| it.seed.to_string()),
+        column("STATE", Keep, |it| it.text("/state")),
+        column("READY IN", Keep, |it| {
+            milliseconds(it.pod_wait.as_ref().map(|it| it.ready_ms))
+        }),
+        column("QUEUED", Keep, |it| {
+            milliseconds(it.pod_wait.as_ref().map(|it| it.queued_ms))
+        }),
+        column("DOWNLOAD", Keep, |it| {
+            milliseconds(it.pod_wait.as_ref().and_then(|it| it.download_ms))
+        }),
+        column("AFTER IT", Keep, |it| {
+            milliseconds(it.pod_wait.as_ref().and_then(|it| it.after_download_ms))
+        }),
+        column("POD", Below, |it| {
+            it.pod_wait
+                .as_ref()
+                .map(|it| it.pod_name())
+                .unwrap_or_default()
+        }),
     ],
 };
 
@@ -69,7 +97,9 @@ impl RolloutArgs {
         }
         api.output.custom(&rollout, &rollout.done.to_string(), || {
             if self.nodes {
-                NODES.print(&rollout.parts("/items", &rollout.items));
+                let has_pods = rollout.items.iter().any(|it| it.pod_wait.is_some());
+                let table = if has_pods { &NODES_WITH_PODS } else { &NODES };
+                table.print(&rollout.parts("/items", &rollout.items));
             }
             print_line(&line(&rollout));
         });

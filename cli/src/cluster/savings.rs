@@ -4,6 +4,7 @@ use clap::Args;
 use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
 use darner_api::pulls::totals::{RepositorySavings, TrafficSums};
 use darner_api::pulls::views::{signed_size_text, size_text};
+use darner_api::pulls::waits::RepositoryWaits;
 use serde::Serialize;
 
 use super::ClusterFlags;
@@ -11,7 +12,7 @@ use super::cells::{self, printable};
 use super::client::ClientError;
 use super::mirror_client::MirrorFlags;
 use super::output::{OutputFlags, print_line};
-use super::table::ColumnFit::{Keep, Omit, Shorten};
+use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{CliTable, column};
 
 const REPOSITORIES: CliTable<RepositorySavings> = CliTable {
@@ -35,6 +36,21 @@ const REPOSITORIES: CliTable<RepositorySavings> = CliTable {
         column("PREHEATS READ", Omit, |it| {
             if_preheated(it, it.sums.preheat_upstream_bytes)
         }),
+    ],
+};
+
+const WAITS: CliTable<RepositoryWaits> = CliTable {
+    id: |it| it.name.clone(),
+    columns: &[
+        column("IMAGE", Shorten, |it| it.name.clone()),
+        column("LONGEST", Keep, |it| {
+            cells::milliseconds(it.figures.longest_ms)
+        }),
+        column("MEDIAN", Keep, |it| {
+            cells::milliseconds(it.figures.median_ms)
+        }),
+        column("PULLS", Omit, |it| it.figures.pulls.to_string()),
+        column("WHAT WOULD HELP", Below, |it| it.advice.clone()),
     ],
 };
 
@@ -76,7 +92,15 @@ impl PeriodArgs {
 impl SavingsArgs {
     pub(super) async fn run(self, flags: &ClusterFlags) -> Result<(), ClientError> {
         let source = self.source.open(flags.login_file.as_deref())?;
-        let savings = source.savings(&self.period.query()).await?;
+        let period = self.period.query();
+        let mut savings = source.savings(&period).await?;
+        let waits = source
+            .pod_waits(&period)
+            .await?
+            .filter(|it| it.total.pulls > 0);
+        if let Some(waits) = &waits {
+            savings.json["pod_waits"] = waits.json.clone();
+        }
         let mut rows = savings.items.clone();
         if flags.output.is_text() && savings.others != TrafficSums::default() {
             rows.push(RepositorySavings {
@@ -92,6 +116,10 @@ impl SavingsArgs {
             &savings.summary,
             &rows,
         );
+        if let Some(waits) = waits.filter(|_| flags.output.is_text()) {
+            print_line("");
+            print_answer(&flags.output, &WAITS, &waits, &waits.summary, &waits.items);
+        }
         Ok(())
     }
 }

@@ -62,7 +62,8 @@ const STATUS: CliTable<ClusterStatus> = CliTable {
     columns: &[
         column("HEALTH", Keep, |it| it.overview.text("/health")),
         column("NODES UP", Keep, |it| {
-            cells::fraction(it.overview.nodes_up, it.overview.nodes)
+            let (up, all) = it.overview.up_of_all();
+            cells::fraction(up, all)
         }),
         column("SEEDS", Keep, |it| it.overview.seeds.to_string()),
         column("SCHEDULERS", Keep, |it| it.overview.schedulers.to_string()),

@@ -54,7 +54,11 @@ impl FoundMirror {
             Ok(_) => Finding::ok("mirror", &url, "answers"),
             Err(MirrorProbeError::Unreachable { why, .. }) => {
                 Finding::failure("mirror", &url, format!("does not answer: {why}"))
-                    .fix("start its service: `systemctl start darner@mirror`, or `darner@up`, and read `journalctl -u 'darner@*'` if it stops; without a service, `darner join` joins a cluster, and `darner up` starts a new one")
+                    .fix(if darner_service::kubernetes::is_in_pod() {
+                        "run this in the mirror's container, and check the node's mirror pod with `kubectl describe pod`"
+                    } else {
+                        "start its service: `systemctl start darner@mirror`, or `darner@up`, and read `journalctl -u 'darner@*'` if it stops; without a service, `darner join` joins a cluster, and `darner up` starts a new one"
+                    })
             }
             Err(error) => Finding::failure("mirror", &url, error.to_string())
                 .fix("another program listens there; stop it, or set registry.listen"),

@@ -79,6 +79,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("patterns in `open_in_outage`", count(darner_proto::outage::scope::MAX_PATTERNS), "the mirror does not start"),
         ("absent nodes", count(manager::membership::MAX_MIRRORS), "the manager forgets those that went first"),
         ("records of pulls in the manager", size(manager::pulls::MAX_RECORD_BYTES), "the oldest are removed, as after 30 days; checks and refusals never displace served pulls"),
+        ("waits of pods in the manager", count(manager::pulls::MAX_WAITS), "the oldest are removed; figures use the latest 10,000"),
         ("repositories in the totals of an hour or day", count(manager::pulls::MAX_REPOSITORIES), "the smallest count as others; so do bypassed registries beyond 25"),
         ("reports of pulls that wait for the database", size(manager::pulls::MAX_QUEUED_BYTES), "nodes repeat them"),
         ("tags in a list", count(mirror::tags::MAX_TAGS), "503"),

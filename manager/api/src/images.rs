@@ -4,6 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::members::counted_nodes;
+use crate::pulls::waits::PodWait;
+
 /// An image in a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -30,6 +33,20 @@ pub struct ImageSummary {
     pub cluster_nodes: usize,
     /// Those that report their images to other managers, and may hold it too.
     pub nodes_elsewhere: usize,
+    /// The seeds among `complete_nodes`.
+    pub complete_seeds: usize,
+    /// The seeds among `cluster_nodes`.
+    pub cluster_seeds: usize,
+}
+
+impl ImageSummary {
+    /// The nodes that hold all of it, and all nodes, as people count them.
+    pub fn complete_on(&self) -> (usize, usize) {
+        counted_nodes(
+            (self.complete_nodes, self.cluster_nodes),
+            (self.complete_seeds, self.cluster_seeds),
+        )
+    }
 }
 
 /// An image.
@@ -138,7 +155,7 @@ pub struct ImageRollout {
     pub done: bool,
     /// False if the rollout may be done, but this manager or this user cannot see that.
     pub certain: bool,
-    /// The counts and some names of nodes, in one line.
+    /// The counts and some names of nodes, in one line. It counts seeds only if there is no mirror.
     pub summary: String,
     /// All selected nodes, also those that are away or down.
     pub nodes: usize,
@@ -187,6 +204,9 @@ pub struct RolloutNode {
     pub seed: bool,
     /// The image's state on it.
     pub state: RolloutState,
+    /// The latest wait of a pod for the image there; missing without a kubelet's event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_wait: Option<PodWait>,
 }
 
 /// The state of an image on a node.

@@ -211,3 +211,15 @@ impl From<NodeQuery> for MemberQuery {
         }
     }
 }
+
+/// Some nodes and all nodes, as people count them: seeds count only in a cluster without mirrors. The API's counts include them.
+pub fn counted_nodes(
+    (part, all): (usize, usize),
+    (seeds_in_part, seeds): (usize, usize),
+) -> (usize, usize) {
+    if seeds == 0 || seeds >= all {
+        (part, all)
+    } else {
+        (part.saturating_sub(seeds_in_part), all - seeds)
+    }
+}

@@ -3,6 +3,7 @@
 use darner_proto::figures::BytesBySource;
 use serde::{Deserialize, Serialize};
 
+use crate::members::counted_nodes;
 use crate::sites::SiteSums;
 
 /// An overview of the cluster. Sums are over the nodes that this manager has heard, each since its own start.
@@ -17,6 +18,8 @@ pub struct Overview {
     pub nodes_up: usize,
     /// The same, with those that are away or down.
     pub nodes: usize,
+    /// The seeds among `nodes`.
+    pub cluster_seeds: usize,
     /// The version of the members' configuration.
     pub version: u64,
     /// Whether processes communicate in plain text (`[identity] insecure`).
@@ -164,6 +167,16 @@ pub struct FormerNode {
     pub since_ms: u64,
     /// Whether it was shut down; otherwise it vanished.
     pub stopped: bool,
+}
+
+impl Overview {
+    /// The nodes that are up, and all nodes, as people count them.
+    pub fn up_of_all(&self) -> (usize, usize) {
+        counted_nodes(
+            (self.nodes_up, self.nodes),
+            (self.seeds, self.cluster_seeds),
+        )
+    }
 }
 
 impl ClusterHealth {

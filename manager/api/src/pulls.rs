@@ -4,3 +4,4 @@
 pub mod query;
 pub mod totals;
 pub mod views;
+pub mod waits;

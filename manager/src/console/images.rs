@@ -31,7 +31,7 @@ const SORTS: SortKeys<ImageSummary> = &[
     ("Platform", |it| it.platform.as_deref().into()),
     ("Size", |it| it.size_bytes.into()),
     ("Layers", |it| it.layers.into()),
-    ("Complete on", |it| it.complete_nodes.into()),
+    ("Complete on", |it| it.complete_on().0.into()),
 ];
 
 pub(super) async fn list(
@@ -122,7 +122,9 @@ fn image_row(image: &ImageSummary) -> [Markup; 6] {
         html! { (image.size_bytes.map_or("–".to_owned(), text::bytes)) },
         html! { (image.layers.map_or("–".to_owned(), |layers| layers.to_string())) },
         html! {
-            (image.complete_nodes) " of " (image.cluster_nodes) " nodes"
+            @let (complete, all) = image.complete_on();
+            (complete) " of " (all) " nodes"
+            @if complete < image.complete_nodes { ", " (text::count(image.complete_seeds, "seed", "seeds")) }
             @if image.nodes_elsewhere > 0 { p.reason { (image.nodes_elsewhere) " at another manager" } }
         },
         html! { code title=(image.digest) { (text::short(&image.digest)) } },

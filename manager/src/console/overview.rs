@@ -11,6 +11,7 @@ use darner_api::page::List;
 use darner_api::pulls::query::PeriodQuery;
 use darner_api::pulls::totals::{BypassList, TrafficSums};
 use darner_api::pulls::views::count_text;
+use darner_api::pulls::waits::PodWaits;
 use darner_api::tasks::{TaskList, TaskQuery};
 use maud::{Markup, html};
 use tokio::sync::Mutex;
@@ -19,7 +20,7 @@ use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figu
 use super::picture::chart::{ChartQuery, ChartSteps, chart, spans};
 use super::picture::{self, BarPart, Traffic};
 use super::swarm::SwarmActivity;
-use super::{pulls, tasks, text};
+use super::{pulls, tasks, text, waits};
 use crate::api::extract::Query;
 use crate::figures::ClusterTraffic;
 use crate::figures::history::{ChartSpan, Point};
@@ -36,6 +37,8 @@ const JOBS: usize = 8;
 const PULLS: usize = 6;
 /// The page is updated twice a second, which is too often to sum a week of pulls. Nodes report at this interval.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(2);
+/// Percentiles need a row for each pull.
+const WAITS_INTERVAL: Duration = Duration::from_secs(10);
 const SENT: (&str, Traffic) = ("Sent to clients", Traffic::Client);
 pub(super) const READ: (&str, Traffic) = ("Read from registries", Traffic::Registry);
 
@@ -47,6 +50,8 @@ struct PullDigest {
     recent: Vec<SizedPull>,
     swarm: SwarmActivity,
     bypasses: BypassList,
+    /// With the time at which they were read.
+    waits: (Instant, PodWaits),
 }
 
 impl PullDigest {
@@ -55,7 +60,18 @@ impl PullDigest {
             limit: Some(PULLS),
             ..PeriodQuery::default()
         };
+        let waits = match before
+            .map(|it| &it.waits)
+            .filter(|it| it.0.elapsed() < WAITS_INTERVAL)
+        {
+            Some(fresh) => fresh.clone(),
+            None => (
+                Instant::now(),
+                operations::pulls::pod_waits(api, visit.authorized()?, week()).await?,
+            ),
+        };
         Ok(Self {
+            waits,
             saving: operations::pulls::savings(api, visit.authorized()?, week())
                 .await?
                 .total
@@ -117,6 +133,7 @@ pub(super) async fn show(
                             (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
                         }
                     }
+                    div { (waits::chart(&pulled.waits.1)) }
                     (recent_pulls(&pulled.recent))
                 },
                 ..ConsolePage::default()
@@ -142,7 +159,7 @@ fn health(now: &Overview) -> Markup {
             @if let Some(page) = &problem.page { a href=(page) { "Show" } " " }
             @if more > 0 { a href="#attention" { "and " (text::count(more, "more problem", "more problems")) } }
         } @else if now.nodes_up < now.nodes {
-            (text::count(now.nodes - now.nodes_up, "node is", "nodes are")) " away, as in a restart. "
+            (text::count(now.nodes - now.nodes_up, "mirror or seed is", "mirrors or seeds are")) " away, as in a restart. "
             a href="/nodes?state=away" { "Show" }
         } @else {
             "All nodes and registries work."
@@ -152,7 +169,7 @@ fn health(now: &Overview) -> Markup {
 }
 
 fn headline(now: &Overview, saving: TrafficSums) -> Markup {
-    let down = now.nodes - now.nodes_up;
+    let (up, all) = now.up_of_all();
     figures([
         (
             "Bytes saved",
@@ -171,9 +188,13 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
         ),
         (
             "Nodes up",
-            format!("{} of {}", now.nodes_up, now.nodes),
-            match down {
-                0 => text::count(now.schedulers, "scheduler", "schedulers"),
+            format!("{up} of {all}"),
+            match all.saturating_sub(up) {
+                0 => format!(
+                    "{}, {}",
+                    text::count(now.seeds, "seed", "seeds"),
+                    text::count(now.schedulers, "scheduler", "schedulers")
+                ),
                 down => format!("{down} away or down"),
             },
         ),

@@ -8,6 +8,7 @@ use darner_api::pulls::totals::BypassList;
 use darner_api::pulls::views::{
     PullView, bar_of, count_text, duration_text, layer_name, reason_text, source_label,
 };
+use darner_api::pulls::waits::PodWait;
 use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
 use darner_service::clock::now_ms;
 use maud::{Markup, html};
@@ -18,7 +19,7 @@ use super::layout::{
 };
 use super::picture::{self, BarPart, Traffic};
 use super::search::{Filter, ListQuery, link};
-use super::{savings, text};
+use super::{savings, text, waits};
 use crate::images::Visibility;
 use crate::operations::images::visibility_of;
 use crate::operations::problem::Problem;
@@ -118,34 +119,72 @@ pub(super) fn pull_table(
     empty: &Markup,
     link: impl Fn(ConsoleColumn) -> Option<SortLink>,
 ) -> Markup {
-    let columns = [
-        Text("Image"),
-        Text("Node"),
-        Text("Outcome"),
-        Number("Took"),
-        Text("Waited for"),
-        Number("Size"),
-        Text("Most from"),
-        Number("Started"),
-    ];
-    let rows = pulls.iter().map(|sized| {
-        let (pull, record) = (&sized.view, &sized.view.record);
-        [
-            html! {
-                a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
-                @if record.kind == PullKind::Preheat { span.note { " preheat" } }
-                @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
-            },
-            html! { (pull.node) },
-outcome(sized),
-            html! { (duration_text(record.duration_ms)) },
-            cause(pull.waited_for),
-            html! { (text::bytes(if sized.is_running() { sized.size_bytes } else { pull.total_bytes })) },
-            main_source(&record.bytes),
-            text::time(record.started_ms),
-        ]
-    });
-    html! { div.pulls { (layout::sortable_table(caption, columns, rows, empty, link)) } }
+    let name = |pull: &PullView| {
+        let (record, pod) = (&pull.record, pull.pod_wait.as_ref().map(PodWait::pod_name));
+        html! {
+            a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
+            @if record.kind == PullKind::Preheat { span.note { " preheat" } }
+            @if let Some(pod) = pod.filter(|it| !it.is_empty()) { p.reason { (text::breakable(&pod)) } }
+            @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
+        }
+    };
+    let size = |sized: &SizedPull| html! { (text::bytes(if sized.is_running() { sized.size_bytes } else { sized.view.total_bytes })) };
+    let table = if pulls.iter().any(|it| it.view.pod_wait.is_some()) {
+        let columns = [
+            Text("Image"),
+            Text("Node"),
+            Text("Outcome"),
+            Number("Ready in"),
+            Number("Queued"),
+            Number("Download"),
+            Number("After it"),
+            Number("Size"),
+            Text("Most from"),
+            Number("Started"),
+        ];
+        let rows = pulls.iter().map(|sized| {
+            let (pull, wait) = (&sized.view, sized.view.pod_wait.as_ref());
+            [
+                name(pull),
+                html! { (pull.node) },
+                outcome(sized),
+                waits::time(wait.map(|it| it.ready_ms)),
+                waits::time(wait.map(|it| it.queued_ms)),
+                waits::time(pull.download_ms()),
+                waits::time(wait.and_then(|it| it.after_download_ms)),
+                size(sized),
+                main_source(&pull.record.bytes),
+                text::time(pull.record.started_ms),
+            ]
+        });
+        layout::sortable_table(caption, columns, rows, empty, link)
+    } else {
+        let columns = [
+            Text("Image"),
+            Text("Node"),
+            Text("Outcome"),
+            Number("Download"),
+            Text("Waited for"),
+            Number("Size"),
+            Text("Most from"),
+            Number("Started"),
+        ];
+        let rows = pulls.iter().map(|sized| {
+            let pull = &sized.view;
+            [
+                name(pull),
+                html! { (pull.node) },
+                outcome(sized),
+                waits::time(pull.download_ms()),
+                cause(pull.waited_for),
+                size(sized),
+                main_source(&pull.record.bytes),
+                text::time(pull.record.started_ms),
+            ]
+        });
+        layout::sortable_table(caption, columns, rows, empty, link)
+    };
+    html! { div.pulls { (table) } }
 }
 
 /// How a pull ended, or how far it is.
@@ -166,7 +205,7 @@ fn outcome(pull: &SizedPull) -> Markup {
 fn sort_link(listing: &ListQuery<PullQuery>, column: ConsoleColumn) -> Option<SortLink> {
     let (order, value) = match column.name() {
         "Started" => (PullOrder::Started, None),
-        "Took" => (PullOrder::Duration, Some("duration")),
+        "Download" => (PullOrder::Duration, Some("duration")),
         "Size" => (PullOrder::Size, Some("size")),
         _ => return None,
     };
@@ -200,14 +239,19 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
         main: html! {
             (layout::answer(tone(record.outcome), &pull.summary))
             @if sized.is_running() { p.whole { (outcome(&sized)) " of " (text::bytes(sized.size_bytes)) } }
+            @if let Some(wait) = &pull.pod_wait { (waits::timeline(wait)) }
             div.halves {
-                @if pull.waited_for.is_some() { (waits(&record.waits_ms)) }
+                @if pull.waited_for.is_some() { (causes(&record.waits_ms)) }
                 @if pull.total_bytes > 0 { (picture::bar("Where the bytes came from", &sources(&record.bytes))) }
             }
             @if !record.layers.is_empty() { (timeline(pull)) }
             h2 { "Details" }
             dl.facts {
                 div { dt { "Node" } dd { a href={ "/nodes/" (pull.node) } { (pull.node) } } }
+                @if let Some(wait) = pull.pod_wait.as_ref().filter(|it| !it.pod.is_empty()) {
+                    div { dt { "Namespace" } dd { (wait.namespace) } }
+                    div { dt { "Pod" } dd { (wait.pod) } }
+                }
                 div { dt { "Started" } dd { (text::exact_time(record.started_ms)) } }
                 div { dt { "Outcome" } dd { (badge(tone(record.outcome), record.outcome.as_str())) } }
                 @if !record.client.is_empty() { div { dt { "Client" } dd { (record.client) } } }
@@ -220,10 +264,10 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
     })
 }
 
-fn waits(waits: &WaitTimes) -> Markup {
+fn causes(waits: &WaitTimes) -> Markup {
     html! {
         figure {
-            figcaption { "What it waited for" }
+            figcaption { "What the download waited for" }
             div.waits {
                 @for cause in WaitCause::ALL {
                     span { (cause.as_str()) }
@@ -349,7 +393,7 @@ async fn bypasses_page(
         main: html! {
             (layout::answer(tone, &found.summary))
             @if found.pulls > 0 { (bypass_table(visit, &found)) }
-            p.note { "A runtime that never asks its mirror leaves no record. " code { "darner doctor" } " on the node finds that." }
+            p.note { "Once its mirror is ready, a runtime that never asks it leaves no record. " code { "darner doctor" } " on the node finds that." }
         },
         ..ConsolePage::default()
     })

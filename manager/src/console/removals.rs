@@ -76,7 +76,7 @@ fn removal_table(removals: &List<ShownRemoval>, listing: &ListQuery<PageQuery>) 
         [
             html! { a href={ "/removals/" (removal.number) } { (removal.number) } },
             html! { (removal.name) br; code title=(removal.digest) { (text::short(&removal.digest)) } },
-            html! { (removal.done) " of " (removal.cluster_nodes) " nodes" (unconfirmed(removal.unconfirmed.as_deref())) },
+            html! { (removal.done) " of " (removal.cluster_nodes) " mirrors and seeds" (unconfirmed(removal.unconfirmed.as_deref())) },
             html! { (removal.by) },
             text::time(removal.asked_ms.unsigned_abs()),
         ]
@@ -116,7 +116,7 @@ fn removal_details(removal: &ShownRemoval) -> Markup {
                 dt { "Done by" }
                 dd {
                     progress max=(removal.cluster_nodes.max(1)) value=(removal.done) aria-label="Nodes that have removed it" {}
-                    " " (removal.done) " of " (removal.cluster_nodes) " nodes"
+                    " " (removal.done) " of " (removal.cluster_nodes) " mirrors and seeds"
                 }
             }
         }

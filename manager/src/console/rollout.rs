@@ -9,11 +9,10 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
-use super::jobs;
-use super::layout::{
-    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, banner, next_page_link,
-};
+use super::layout::ConsoleColumn::{Number, Text};
+use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, banner, next_page_link};
 use super::search::{Filter, ListQuery, SortKeys};
+use super::{jobs, text, waits};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
@@ -27,6 +26,9 @@ const FILTERS: &[Filter] = &[
 const SORTS: SortKeys<RolloutNode> = &[
     ("Node", |it| it.node.as_str().into()),
     ("State", |it| (it.state as u64).into()),
+    ("Ready in", |it| {
+        it.pod_wait.as_ref().map_or(0, |it| it.ready_ms).into()
+    }),
 ];
 
 #[derive(Debug, Clone, Deserialize)]
@@ -78,12 +80,33 @@ async fn page(
     };
     let rollout = operations::rollout::answer(&api, &visit.caller, query, meaning).await?;
     let line = answer(&rollout, &html! {});
+    let has_waits = rollout.items.iter().any(|it| it.pod_wait.is_some());
     let nodes = listing.page(SORTS, rollout.items)?;
-    let columns = ["Node", "State"].map(ConsoleColumn::Text);
+    let (rows, empty) = (nodes.items.iter(), html! { "No node matches." });
+    let table = if has_waits {
+        let columns = [
+            Text("Node"),
+            Text("State"),
+            Number("Ready in"),
+            Number("Queued"),
+            Number("Download"),
+            Number("After it"),
+            Text("Pod"),
+        ];
+        listing.table("Nodes", columns, SORTS, rows.map(row_with_wait), &empty)
+    } else {
+        listing.table(
+            "Nodes",
+            ["Node", "State"].map(Text),
+            SORTS,
+            rows.map(row),
+            &empty,
+        )
+    };
     page.actions = jobs::preheat_button(&visit, &rollout.image);
     page.main = html! {
         (line)
-        (listing.table("Nodes", columns, SORTS, nodes.items.iter().map(row), &html! { "No node matches." }))
+        (table)
         (next_page_link(&listing.path(), nodes.next.as_deref()))
     };
     Ok(page)
@@ -111,5 +134,18 @@ fn row(node: &RolloutNode) -> [Markup; 2] {
     [
         html! { a href={ "/nodes/" (node.node) } { (node.node) } @if node.seed { " (seed)" } },
         badge(tone, &node.state.to_string()),
+    ]
+}
+
+fn row_with_wait(node: &RolloutNode) -> [Markup; 7] {
+    let ([name, state], wait) = (row(node), node.pod_wait.as_ref());
+    [
+        name,
+        state,
+        waits::time(wait.map(|it| it.ready_ms)),
+        waits::time(wait.map(|it| it.queued_ms)),
+        waits::time(wait.and_then(|it| it.download_ms)),
+        waits::time(wait.and_then(|it| it.after_download_ms)),
+        text::breakable(&wait.map(|it| it.pod_name()).unwrap_or_default()),
     ]
 }

@@ -14,13 +14,15 @@ use super::picture::Traffic;
 use super::picture::chart::hover_values;
 use super::pulls::key;
 use super::search::{ListQuery, SortKeys, link};
-use super::text;
+use super::{text, waits};
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 const CHART_HEIGHT: u64 = 1000;
 /// Up to this many columns each have a label.
 const MAX_LABELS: usize = 8;
+/// Images in the table of the longest waits.
+const LONGEST_WAITS: usize = 10;
 
 const SORTS: SortKeys<RepositorySavings> = &[
     ("Image", |it| it.name.as_str().into()),
@@ -55,6 +57,11 @@ async fn page(
 ) -> Result<ConsolePage, Problem> {
     let mut savings =
         operations::pulls::savings(&api, visit.authorized()?, listing.query.clone()).await?;
+    let period = PeriodQuery {
+        limit: Some(LONGEST_WAITS),
+        ..listing.query.clone()
+    };
+    let waited = operations::pulls::pod_waits(&api, visit.authorized()?, period).await?;
     for step in &mut savings.steps {
         step.sums = step.sums.without_preheats();
     }
@@ -86,6 +93,7 @@ async fn page(
             @if savings.total.preheated_bytes > 0 { (preheats(savings.total)) }
             (listing.table("Images and models that saved most", columns, SORTS, rows.chain(others), &empty))
             p.note { "A saving is what clients got, less what any node read from a registry for them. What preheats read is counted apart." }
+            (waits::longest(&waited))
         },
         ..ConsolePage::default()
     })

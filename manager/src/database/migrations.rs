@@ -2,6 +2,9 @@
 //!
 //! A released migration is never changed: sqlx compares the checksum of each applied one. A new
 //! migration is a file in both directories of `manager/migrations` and a line here.
+//!
+//! An earlier version refuses a database with a migration that it does not know, so a rollback needs a backup. A new table that
+//! earlier versions can ignore therefore goes into `manager/migrations/additions`, which has a history of its own.
 
 use sqlx::SqlSafeStr as _;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
@@ -48,6 +51,20 @@ pub(super) fn postgres() -> Migrator {
     embedded!("postgres")
 }
 
+pub(super) fn sqlite_additions() -> Migrator {
+    additions(embedded!("additions/sqlite": 1 "0001_pod_waits",))
+}
+
+pub(super) fn postgres_additions() -> Migrator {
+    additions(embedded!("additions/postgres": 1 "0001_pod_waits",))
+}
+
+fn additions(mut migrator: Migrator) -> Migrator {
+    migrator.dangerous_set_table_name("_darner_additions");
+    migrator.set_ignore_missing(true);
+    migrator
+}
+
 fn migration(version: i64, file: &str, sql: &'static str) -> Migration {
     let (_, description) = file.split_once('_').unwrap_or_default();
     let description = description.replace('_', " ").into();
@@ -78,7 +95,12 @@ mod tests {
 
     #[tokio::test]
     async fn every_file_is_embedded_as_sqlx_reads_it() {
-        for (directory, embedded) in [("sqlite", sqlite()), ("postgres", postgres())] {
+        for (directory, embedded) in [
+            ("sqlite", sqlite()),
+            ("postgres", postgres()),
+            ("additions/sqlite", sqlite_additions()),
+            ("additions/postgres", postgres_additions()),
+        ] {
             let path = Path::new(env!("CARGO_MANIFEST_DIR"))
                 .join("migrations")
                 .join(directory);

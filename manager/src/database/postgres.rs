@@ -55,8 +55,11 @@ pub(super) async fn open(url: &Secret) -> Result<AnyPool, DatabaseError> {
         super::refuse_newer(name(), found.map_err(unopened)?, &MIGRATIONS)?;
     }
     // sqlx holds a lock meanwhile, so only one of several starting managers migrates.
-    let migrated = MIGRATIONS.run(&pool).await;
-    migrated.map_err(|source| DatabaseError::Migrate {
+    let migrated = async {
+        MIGRATIONS.run(&pool).await?;
+        super::migrations::postgres_additions().run(&pool).await
+    };
+    migrated.await.map_err(|source| DatabaseError::Migrate {
         name: name(),
         source,
     })?;

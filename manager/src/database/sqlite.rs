@@ -86,8 +86,11 @@ pub(super) async fn open(path: &Path) -> Result<(AnyPool, SqliteFile), DatabaseE
         name: name(),
         source,
     })?;
-    let migrated = MIGRATIONS.run(&pool).await;
-    migrated.map_err(|source| DatabaseError::Migrate {
+    let migrated = async {
+        MIGRATIONS.run(&pool).await?;
+        super::migrations::sqlite_additions().run(&pool).await
+    };
+    migrated.await.map_err(|source| DatabaseError::Migrate {
         name: name(),
         source,
     })?;

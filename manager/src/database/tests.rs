@@ -360,6 +360,32 @@ async fn a_database_of_a_later_version_is_left_as_it_is() {
     );
 }
 
+#[tokio::test]
+async fn a_database_of_0_4_0_gets_the_additions_and_can_be_rolled_back() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let members = snapshot(7, &[record("a", Role::Mirror, 5)]);
+        write(&database, &members).await;
+        let before = stored(&database).await;
+        let mut tx = database.begin().await.unwrap();
+        for sql in ["DROP TABLE pod_wait", "DROP TABLE _darner_additions"] {
+            sqlx::query(sql).execute(&mut *tx).await.unwrap();
+        }
+        tx.commit(&database).await.unwrap();
+        database.close().await;
+
+        let database = test_db.open().await;
+        assert_eq!(stored(&database).await, before);
+        let sql = "SELECT max(version) + (SELECT count(*) FROM pod_wait) FROM _sqlx_migrations";
+        let mut connection = database.read().await.unwrap();
+        let version: i64 = sqlx::query_scalar(sql)
+            .fetch_one(&mut *connection)
+            .await
+            .unwrap();
+        assert_eq!(version, 49, "0.4.0 would refuse the database");
+    }
+}
+
 /// Both kinds have the same schema.
 #[test]
 fn both_schemas_have_the_same_migrations() {

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutState, RolloutTag};
 use darner_api::members::NodePresence;
-use darner_api::pulls::views::PullView;
+use darner_api::pulls::views::{PullView, count_text, duration_text};
+use darner_api::pulls::waits::{WaitFigures, WaitSample};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{self, Revision};
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::{PullOutcome, PullRecord};
+use darner_proto::pulls::{PullOutcome, PullProblem, PullRecord};
 
 use super::catalog::Catalog;
 use super::evidence::{PullEvidence, StoredCopy};
@@ -154,6 +155,8 @@ impl RolloutTarget {
         for pull in pulls
             .iter()
             .rev()
+            // Only an event, which tenants can forge, stands behind such a record.
+            .filter(|it| it.record.problem != Some(PullProblem::NotReady))
             .filter(|it| self.is_pulled_by(&it.record, &digests))
         {
             pulled.entry(&pull.node).or_default().add(&pull.record);
@@ -188,6 +191,7 @@ impl RolloutTarget {
                 node: host.id.to_string(),
                 seed,
                 state,
+                pod_wait: None,
             }
         });
         let image = self.model.as_ref().map(ToString::to_string);
@@ -199,6 +203,23 @@ impl RolloutTarget {
         self.add_meaning(&mut rollout);
         rollout.answer = RolloutAnswer::of(rollout.done, rollout.certain, rollout.tag);
         rollout
+    }
+
+    /// `waits` are those for any image of the repository, the latest first.
+    pub(crate) fn add_waits(&self, rollout: &mut ImageRollout, waits: &[WaitSample]) {
+        let digests = self.manifests.iter().copied().chain(self.digest());
+        let digests = BTreeSet::from_iter(digests.map(|it| it.to_string()));
+        let waits = waits.iter().rev().filter(|it| digests.contains(&it.digest));
+        let latest = BTreeMap::from_iter(waits.map(|it| (&it.node, &it.wait)));
+        for item in &mut rollout.items {
+            item.pod_wait = latest.get(&item.node).copied().cloned();
+        }
+        let figures = WaitFigures::of(rollout.items.iter().filter_map(|it| it.pod_wait.as_ref()));
+        if let Some((median, longest)) = figures.median_ms.zip(figures.longest_ms) {
+            let (median, longest) = (duration_text(median), duration_text(longest));
+            rollout.summary +=
+                &format!("; pods waited a median of {median}, and at most {longest}");
+        }
     }
 
     fn add_meaning(&self, rollout: &mut ImageRollout) {
@@ -293,17 +314,29 @@ fn rollout_of(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -
         count(RolloutState::Complete),
         count(RolloutState::Pulling),
     );
-    let lacking = &items[..nodes - complete];
-    let mut summary = format!("{image} is on {complete} of {nodes} nodes");
-    if let Some(others) = summarise(lacking.iter().map(|it| (it.state, it.node.as_str()))) {
-        summary += &format!("; {others}");
-    }
     // Seeds divide an image among them, and get a private one only with credentials of their own.
     let has_mirrors = items.iter().any(|it| !it.seed);
-    let needing: Vec<_> = lacking
+    let (seeds, counted): (Vec<_>, Vec<_>) = items.iter().partition(|it| it.seed && has_mirrors);
+    let needing = Vec::from_iter(
+        counted
+            .iter()
+            .filter(|it| it.state != RolloutState::Complete),
+    );
+    let mut summary = format!(
+        "{image} is on {} of {} nodes",
+        counted.len() - needing.len(),
+        counted.len()
+    );
+    if let Some(others) = summarise(needing.iter().map(|it| (it.state, it.node.as_str()))) {
+        summary += &format!("; {others}");
+    }
+    if let count @ 1.. = seeds
         .iter()
-        .filter(|it| !(it.seed && has_mirrors))
-        .collect();
+        .filter(|it| it.state == RolloutState::Pulling)
+        .count()
+    {
+        summary += &format!("; {} pulling", count_text(count as u64, "seed"));
+    }
     let done = complete > 0 && pulling == 0 && needing.is_empty();
     let may_have_it = |state: RolloutState| match state {
         RolloutState::Elsewhere
@@ -315,11 +348,9 @@ fn rollout_of(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -
     };
     let certain =
         pulling > 0 || needing.is_empty() || !needing.iter().all(|it| may_have_it(it.state));
-    if done && !lacking.is_empty() {
-        summary += "; all mirrors have it";
-    } else if may_be_hidden {
+    if !done && may_be_hidden {
         summary += "; viewers see no private images";
-    } else if count(RolloutState::Elsewhere) > 0 {
+    } else if needing.iter().any(|it| it.state == RolloutState::Elsewhere) {
         summary += "; a manager sees only its own nodes' images";
     }
     ImageRollout {

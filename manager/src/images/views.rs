@@ -55,6 +55,8 @@ pub struct ImageRow {
     pub nodes: usize,
     /// Number of nodes that hold all of it.
     pub complete: usize,
+    /// The seeds among them.
+    pub complete_seeds: usize,
 }
 
 /// An image with all its names.
@@ -119,6 +121,11 @@ impl Catalog {
         });
         // A block takes the same names, and covers all tags if it names none.
         let whole_name = filter.name.as_ref().and_then(|name| name.parse().ok());
+        let seeds = self
+            .node_ids
+            .iter()
+            .filter(|(key, _)| key.role == Role::Seed);
+        let seeds = Vec::from_iter(seeds.map(|(_, id)| id));
         let rows = self.by_name.range((from, Unbounded));
         let rows = rows.filter_map(|((repository, _), id)| {
             let image = self
@@ -141,6 +148,10 @@ impl Catalog {
                 facts: image.facts.clone(),
                 nodes: image.holders.len(),
                 complete: image.complete,
+                complete_seeds: seeds
+                    .iter()
+                    .filter(|id| image.holders.get(id).is_some_and(|it| it.is_all()))
+                    .count(),
             })
         });
         rows.take(limit).collect()

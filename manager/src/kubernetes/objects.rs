@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::limits::{WatchedBudget, WatchedQuota};
+use super::mirror_pods::WatchedMirrorPod;
 use super::pull::{self, PULL_LABEL};
 use crate::jobs::kubelet::KubeletOutcome;
 
@@ -34,6 +35,7 @@ pub(super) struct ClusterObjects {
     pub(super) nodes: Objects<WatchedNode>,
     pub(super) namespaces: Objects<WatchedNamespace>,
     pub(super) pods: Objects<WatchedPod>,
+    pub(super) mirror_pods: Objects<WatchedMirrorPod>,
     pub(super) quotas: Objects<WatchedQuota>,
     pub(super) budgets: Objects<WatchedBudget>,
     pub(super) deployments: Objects<WatchedWorkload>,

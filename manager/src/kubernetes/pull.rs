@@ -14,6 +14,7 @@ use crate::random;
 use crate::users::hash_of;
 
 pub(super) const PULL_LABEL: &str = "darner/unpack";
+pub(super) const POD_PREFIX: &str = "darner-unpack-";
 const COMMAND: &str = "/proc/darner-only-unpacks-this-image";
 pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -91,7 +92,7 @@ impl NodePull {
         let account = self.service_account.as_deref().unwrap_or_default();
         let secrets = self.pull_secrets.join(",");
         let hash = hash_of(&format!("{purpose} {node} {image} {account} {secrets}"));
-        let name = format!("darner-unpack-{}", random::hex(&hash[..8]));
+        let name = format!("{POD_PREFIX}{}", random::hex(&hash[..8]));
         ObjectKey::new(&self.namespace, &name)
     }
 

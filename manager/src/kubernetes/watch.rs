@@ -57,12 +57,7 @@ impl ClusterWatch {
         settings: &KubernetesSettings,
         shutdown: &ProcessShutdown,
     ) -> Self {
-        let watch = Self {
-            client,
-            objects: Arc::default(),
-            progress: Arc::default(),
-            shutdown: shutdown.clone(),
-        };
+        let watch = Self::empty(client, shutdown);
         watch.add(&resource::<Node>(), None, |all| &mut all.nodes);
         let mut scopes: BTreeSet<_> = settings
             .unpack_namespaces
@@ -91,6 +86,28 @@ impl ClusterWatch {
             watch.add(&resource::<ResourceQuota>(), scope, |all| &mut all.quotas);
         }
         watch
+    }
+
+    /// Apart from the other kinds, so that nothing else waits for these pods or needs the permission.
+    pub(super) fn of_mirror_pods(
+        client: Client,
+        namespace: String,
+        shutdown: &ProcessShutdown,
+    ) -> Self {
+        let watch = Self::empty(client, shutdown);
+        watch.add(&resource::<Pod>(), Some(namespace), |all| {
+            &mut all.mirror_pods
+        });
+        watch
+    }
+
+    fn empty(client: Client, shutdown: &ProcessShutdown) -> Self {
+        Self {
+            client,
+            objects: Arc::default(),
+            progress: Arc::default(),
+            shutdown: shutdown.clone(),
+        }
     }
 
     /// Whether every kind has been listed once.

@@ -16,6 +16,7 @@ use super::concealed::HIDDEN;
 use crate::figures::CounterBoard;
 use crate::images::Visibility;
 use crate::jobs::MAX_RUNNING;
+use crate::kubernetes::mirror_pods::PendingMirror;
 use crate::membership::roster::RESTART_MS;
 use crate::membership::{MemberKey, MembershipState};
 
@@ -32,8 +33,10 @@ const REPORT_LAG_MS: u64 = 15_000;
 pub(crate) struct NodeCount {
     /// Nodes that are members now.
     pub(crate) up: usize,
+    /// The seeds among all nodes.
+    pub(crate) seeds: usize,
     /// Those of them that report to other managers.
-    elsewhere: usize,
+    pub(crate) elsewhere: usize,
     away: Vec<MemberKey>,
     down: Vec<MemberKey>,
 }
@@ -80,6 +83,7 @@ impl NodeCount {
             ..Self::default()
         };
         for (record, presence) in membership.nodes() {
+            count.seeds += usize::from(record.host.role == Role::Seed);
             match presence {
                 NodePresence::Up => count.up += 1,
                 NodePresence::Away => count.away.push(MemberKey::of(&record.host)),
@@ -99,7 +103,8 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
     let facts = api
         .members
         .with_state(|it| HealthFacts::new(it, visibility));
-    let mut problems = member_problems(&facts);
+    let pending = api.mirror_pods.as_ref().map(|it| it.pending(now_ms()));
+    let mut problems = member_problems(&facts, pending.as_deref());
     api.counters.with_state(|board| {
         // A registry that is down comes before the nodes that cannot connect to it.
         problems.extend(registry_problems(board, crate::time::now()));
@@ -124,7 +129,7 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
     }));
     if facts.nodes.elsewhere > 0 {
         let what = format!(
-            "this manager shows the traffic and images of {} of {} nodes; the rest report to other managers",
+            "this manager shows the traffic and images of {} of {} mirrors and seeds; the rest report to other managers",
             facts.nodes.up - facts.nodes.elsewhere,
             facts.nodes.up
         );
@@ -152,12 +157,12 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
         problems.push(Finding::note("most_jobs", "", what).page("/jobs"));
     }
     let losses = [
-        api.is_temporary.then_some("the manager has no volume: a new pod loses accounts, tokens, rules, jobs and the list of imports"),
-        facts.has_temporary_seeds.then_some("seeds have no volume: a new pod reads its layers again"),
+        api.is_temporary.then_some(("manager", "the manager has no volume: a new pod loses accounts, tokens, rules, jobs and the list of imports")),
+        facts.has_temporary_seeds.then_some(("seed", "seeds have no volume: a new pod reads its layers again, and needs hours to learn the tags for outages")),
     ];
-    problems.extend(losses.into_iter().flatten().map(|what| {
-        Finding::note("no_volume", "", what)
-            .fix("add volumes with the chart's persistence.storageClass: docs/how-to/kubernetes.md#storage")
+    problems.extend(losses.into_iter().flatten().map(|(role, what)| {
+        let next = format!("add volumes with the chart's {role}.persistence; the install guide's section on storage has the commands");
+        Finding::note("no_volume", "", what).fix(next)
     }));
     if api.authority.is_none() {
         let what = "INSECURE: processes communicate in plain text and without authentication ([identity] insecure = true)";
@@ -190,9 +195,29 @@ fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn member_problems(facts: &HealthFacts) -> Vec<Finding> {
+/// Alerts select a node without a mirror by the kind `node_down`.
+fn pending_problems(pending: &[PendingMirror]) -> impl Iterator<Item = Finding> {
+    [true, false].into_iter().filter_map(|is_unschedulable| {
+        let mirrors = || pending.iter().filter(move |it| it.is_unschedulable == is_unschedulable);
+        let first = mirrors().next()?;
+        let keys = Vec::from_iter(mirrors().map(|it| MemberKey { role: Role::Mirror, id: it.node.clone() }));
+        let nodes = format_members(&Vec::from_iter(&keys));
+        let what = format!("the mirror's pod is Pending on {nodes}, so pulls there bypass Darner: {}", first.why);
+        let next = if is_unschedulable {
+            "make room on the node, lower the requests in the chart's mirror.resources and fastUnpack.resources, or set mirror.priorityClassName".to_owned()
+        } else {
+            format!("in Darner's namespace, run kubectl describe pod {}", first.pod)
+        };
+        Some(Finding::warning("node_down", subject(&keys), what).fix(next).page("/nodes?order=state"))
+    })
+}
+
+/// `pending` is `None` outside Kubernetes.
+fn member_problems(facts: &HealthFacts, pending: Option<&[PendingMirror]>) -> Vec<Finding> {
     let NodeCount { up, away, down, .. } = &facts.nodes;
-    let mut problems = Vec::new();
+    let remedy = |on_hosts, on_kubernetes| pending.map_or(on_hosts, |_| on_kubernetes);
+    let mut problems = Vec::from_iter(pending_problems(pending.unwrap_or_default()));
+    let pending_nodes = BTreeSet::from_iter(pending.into_iter().flatten().map(|it| &it.node));
     if *up == 0 {
         let (what, next) = if facts.nodes.all() == 0 {
             (
@@ -205,6 +230,10 @@ fn member_problems(facts: &HealthFacts) -> Vec<Finding> {
                 "start the mirrors, and see their logs if they do not stay up",
             )
         };
+        let next = remedy(
+            next,
+            "check the mirrors' pods with kubectl, and the chart's mirror.nodeSelector",
+        );
         problems.push(
             Finding::failure("no_node", "", what)
                 .fix(next)
@@ -219,17 +248,18 @@ fn member_problems(facts: &HealthFacts) -> Vec<Finding> {
         (down, Level::Warning, "node_down", "down"),
         (away, Level::Note, "node_away", &*restart),
     ] {
+        let nodes = Vec::from_iter(nodes.iter().filter(|it| !pending_nodes.contains(&it.id)));
         let (verb, id) = match &nodes[..] {
             [] => continue,
             [one] => ("is", one.id.as_str()),
             _ => ("are", "ID"),
         };
-        let what = format!(
-            "{} {verb} {state}",
-            format_members(&nodes.iter().collect::<Vec<_>>())
+        let what = format!("{} {verb} {state}", format_members(&nodes));
+        let first = remedy(
+            "start the node again",
+            "check its pod and Node with kubectl",
         );
-        let next =
-            format!("start the node again, or if it has left for good: darner nodes rm {id}");
+        let next = format!("{first}, or if it has left for good: darner nodes rm {id}");
         problems.push(
             Finding::new(level, kind, subject(nodes), what)
                 .fix(next)
@@ -238,7 +268,10 @@ fn member_problems(facts: &HealthFacts) -> Vec<Finding> {
     }
     if facts.schedulers == 0 {
         let what = "no scheduler is up: nodes read from registries by themselves";
-        let next = "start one: darner scheduler";
+        let next = remedy(
+            "start one: darner scheduler",
+            "check the scheduler's pod with kubectl, and the chart's scheduler.replicas",
+        );
         problems.push(
             Finding::warning("no_scheduler", "", what)
                 .fix(next)

@@ -16,6 +16,7 @@ use darner_proto::id::HostId;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use super::health::NodeCount;
 use super::page::Page;
 use super::problem::Problem;
 use super::roles::Viewer;
@@ -104,17 +105,12 @@ pub(crate) fn list_reported(
     let after =
         after.map_err(|()| Problem::bad_request("after: is not a `next` value of this list"))?;
     let visibility = visibility_of(&caller);
-    let (cluster_nodes, elsewhere) = api
-        .members
-        .with_state(|it| (it.nodes().count(), it.nodes_elsewhere().len()));
+    let nodes = api.members.with_state(NodeCount::new);
     let list = api.images.with_state(|catalog| {
         let rows = catalog.list(visibility, &filter, after.as_ref(), limit + 1);
         let List { items, next } = List::of(rows, limit, |row| row.at.to_string());
         ImageList {
-            items: items
-                .iter()
-                .map(|row| image_summary(row, cluster_nodes, elsewhere))
-                .collect(),
+            items: items.iter().map(|row| image_summary(row, &nodes)).collect(),
             next,
             reporting: catalog.nodes(),
             left_off: catalog.left_off(),
@@ -244,7 +240,7 @@ fn split_digest(name: String) -> (String, Option<DigestPrefix>) {
     (repository.to_owned(), Some(digest))
 }
 
-fn image_summary(row: &ImageRow, cluster_nodes: usize, nodes_elsewhere: usize) -> ImageSummary {
+fn image_summary(row: &ImageRow, nodes: &NodeCount) -> ImageSummary {
     let facts = row.facts.as_deref();
     let blobs = facts.map(|facts| &facts.blobs);
     let size = blobs.map(|blobs| blobs.iter().map(|blob| blob.size));
@@ -258,8 +254,10 @@ fn image_summary(row: &ImageRow, cluster_nodes: usize, nodes_elsewhere: usize) -
         layers: blobs.map(|blobs| blobs.iter().filter(|blob| !blob.config).count()),
         nodes: row.nodes,
         complete_nodes: row.complete,
-        cluster_nodes,
-        nodes_elsewhere,
+        cluster_nodes: nodes.all(),
+        nodes_elsewhere: nodes.elsewhere,
+        complete_seeds: row.complete_seeds,
+        cluster_seeds: nodes.seeds,
     }
 }
 

@@ -287,6 +287,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             problems,
             nodes_up: nodes.up,
             nodes: nodes.all(),
+            cluster_seeds: nodes.seeds,
             version,
             insecure: api.authority.is_none(),
             temporary: api.is_temporary,

@@ -8,6 +8,7 @@ use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullFilter, PullQuery};
 use darner_api::pulls::totals::{BypassList, Savings};
 use darner_api::pulls::views::{DiskView, PullView};
+use darner_api::pulls::waits::PodWaits;
 use darner_service::clock::now_ms;
 
 use super::Api;
@@ -99,6 +100,22 @@ pub(crate) async fn savings(
     savings.summary += &api.pulls.bypasses(period, limit).await?.note_for_savings();
     savings.summary += &uncounted_nodes(api).await?;
     Ok(savings)
+}
+
+/// How long pods waited for images in a period, and the images with the longest waits
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/pod-waits", tag = "pulls", params(PeriodQuery),
+    responses((status = 200, body = PodWaits))))]
+pub(crate) async fn pod_waits(
+    api: &Api,
+    caller: Viewer,
+    query: PeriodQuery,
+) -> Result<PodWaits, Problem> {
+    let limit = checked_limit(query.limit)?;
+    let period = query.period(now_ms()).map_err(Problem::bad_request)?;
+    Ok(api
+        .pulls
+        .waits(visibility_of(&caller), period, limit)
+        .await?)
 }
 
 /// A sentence on the nodes that sums leave out, if any. Without a seed's reads, everything would look saved.

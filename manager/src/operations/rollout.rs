@@ -135,11 +135,17 @@ pub(crate) async fn answer(
         rollout
     };
     // The records cost a search of the database, and change nothing for a node that holds the image.
-    let rollout = rollout_with(&[]);
-    if rollout.complete == rollout.nodes {
-        return Ok(rollout);
+    let mut rollout = rollout_with(&[]);
+    if rollout.complete < rollout.nodes {
+        let mut pulls = api.pulls.running(visibility).await?;
+        pulls.extend(api.pulls.of_repository(visibility, &repository).await?);
+        rollout = rollout_with(&pulls);
     }
-    let mut pulls = api.pulls.running(visibility).await?;
-    pulls.extend(api.pulls.of_repository(visibility, &repository).await?);
-    Ok(rollout_with(&pulls))
+    // A finished rollout is known without the database.
+    if api.mirror_pods.is_some()
+        && let Ok(waits) = api.pulls.waits_for(visibility, &repository).await
+    {
+        target.add_waits(&mut rollout, &waits);
+    }
+    Ok(rollout)
 }

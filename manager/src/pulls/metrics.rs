@@ -1,18 +1,27 @@
 //! Metrics of what nodes report. Each report counts at one manager, so their sum is the cluster's. No label has a name
 //! that a client chooses.
 
+use std::time::Duration;
+
 use darner_api::pulls::totals::{NamedTotal, TotalKind};
+use darner_api::pulls::waits::PodWait;
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
 
-#[derive(Debug, Clone, Default)]
+const WAIT_SECONDS: [f64; 16] = [
+    0.5, 1.0, 2.0, 3.0, 5.0, 7.5, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0, 120.0, 300.0, 600.0, 1800.0,
+];
+
+#[derive(Debug, Clone)]
 pub(crate) struct PullReportMetrics {
     served: Counter,
     upstream: Counter,
     cross_zone: Counter,
     bypassed: Family<BypassLabel, Counter>,
+    pod_waits: Histogram,
     pub(super) dropped: Counter,
     pub(super) deferred: Counter,
 }
@@ -20,6 +29,20 @@ pub(crate) struct PullReportMetrics {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct BypassLabel {
     problem: &'static str,
+}
+
+impl Default for PullReportMetrics {
+    fn default() -> Self {
+        Self {
+            served: Counter::default(),
+            upstream: Counter::default(),
+            cross_zone: Counter::default(),
+            bypassed: Family::default(),
+            pod_waits: Histogram::new(WAIT_SECONDS),
+            dropped: Counter::default(),
+            deferred: Counter::default(),
+        }
+    }
 }
 
 impl PullReportMetrics {
@@ -47,6 +70,11 @@ impl PullReportMetrics {
                 new.bypassed.clone(),
             );
             registry.register(
+                "manager_pod_wait_seconds",
+                "Time that pods waited for images that had to be downloaded, by the kubelets' events",
+                new.pod_waits.clone(),
+            );
+            registry.register(
                 "manager_dropped_pull_records",
                 "Records that nodes dropped before they could report them",
                 new.dropped.clone(),
@@ -58,6 +86,11 @@ impl PullReportMetrics {
             );
         });
         new
+    }
+
+    pub(super) fn count_wait(&self, wait: &PodWait) {
+        self.pod_waits
+            .observe(Duration::from_millis(wait.ready_ms).as_secs_f64());
     }
 
     pub(super) fn count(&self, total: &NamedTotal) {

@@ -4,7 +4,8 @@
 //!
 //! The ignored test `size_of_a_full_database` measures the disk space that this takes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use darner_api::pulls::query::{DAY_HOURS, MAX_CHECK_MS, PullFilter, PullOrder};
 use darner_api::pulls::views::PullView;
@@ -15,6 +16,7 @@ use prost::Message as _;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
+use super::wait_rows;
 use crate::database::batch::for_rows;
 use crate::database::conditions::{SqlConditions, SqlValue, fetch};
 use crate::images::Visibility;
@@ -42,11 +44,15 @@ const RINGS: [(&str, &[PullOutcome], u64); 4] = [
 ];
 /// A row's numbers and its entries in the indexes.
 const ROW_OVERHEAD: usize = 200;
-const RETENTION_MS: u64 = 30 * DAY_HOURS * HOUR_MS;
+pub(super) const RETENTION_MS: u64 = 30 * DAY_HOURS * HOUR_MS;
 /// A node repeats its running pulls every few seconds. One that it has not repeated for this long is not shown.
 pub(super) const RUNNING_EXPIRY_MS: u64 = 30_000;
 
-const SELECT: &str = "SELECT node, record FROM pull";
+/// Records that are compared with one batch of the kubelets' events.
+const MAX_CANDIDATES: u64 = 4096;
+
+const SELECT: &str = "SELECT node, record, namespace, pod, ready_ms, queued_ms, download_ms
+    FROM pull LEFT JOIN pod_wait USING (id, node)";
 const UPSERT: &str = "INSERT INTO pull
     (id, node, ring, ring_offset, reported_ms, name, private, outcome, started_ms, duration_ms, bytes, record) VALUES ?
     ON CONFLICT (id, node) DO UPDATE SET ring = excluded.ring, ring_offset = excluded.ring_offset,
@@ -182,7 +188,27 @@ pub(super) async fn list(
         .and_term(after, filter.after.map(|(value, id)| [value, id.get()]));
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     let rows = conditions.rows(connection, SELECT, order, limit).await?;
-    Ok(rows.iter().filter_map(parse).map(shape).collect())
+    let pulls = rows.iter().filter_map(|row| parse(row, visibility));
+    Ok(pulls.map(shape).collect())
+}
+
+pub(super) async fn ended_on(
+    connection: &mut AnyConnection,
+    nodes: &BTreeSet<&HostId>,
+    started_ms: RangeInclusive<u64>,
+) -> Result<Vec<PullView>, sqlx::Error> {
+    let numbers = Vec::from_iter((3..nodes.len() + 3).map(|at| format!("${at}"))).join(", ");
+    let sql = format!(
+        "{SELECT} WHERE started_ms BETWEEN $1 AND $2 AND ring <> 'running' AND node IN ({numbers})
+        ORDER BY started_ms DESC LIMIT {MAX_CANDIDATES}"
+    );
+    let mut values = vec![(*started_ms.start()).into(), (*started_ms.end()).into()];
+    values.extend(nodes.iter().map(|node| SqlValue::from(node.as_str())));
+    let rows = fetch(connection, sql, values).await?;
+    Ok(rows
+        .iter()
+        .filter_map(|row| parse(row, Visibility::All))
+        .collect())
 }
 
 /// The pattern of `LIKE` for texts that contain `part`.
@@ -204,15 +230,13 @@ pub(super) async fn get(
     let rows = conditions
         .rows(connection, SELECT, "ORDER BY node", 1)
         .await?;
-    Ok(rows.first().and_then(parse))
+    Ok(rows.first().and_then(|row| parse(row, visibility)))
 }
 
 /// `None` for a record that only a later version can read.
-fn parse(row: &AnyRow) -> Option<PullView> {
+fn parse(row: &AnyRow, visibility: Visibility) -> Option<PullView> {
     let encoded: Vec<u8> = row.try_get("record").ok()?;
     let record = wire::PullRecord::decode(&encoded[..]).ok()?;
-    Some(PullView::new(
-        row.try_get("node").ok()?,
-        record.try_into().ok()?,
-    ))
+    let pull = PullView::new(row.try_get("node").ok()?, record.try_into().ok()?);
+    Some(pull.with_wait(wait_rows::parse(row, visibility)))
 }

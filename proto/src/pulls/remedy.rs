@@ -40,6 +40,9 @@ impl PullProblem {
             (Self::Busy, _) => {
                 Remedy::Advice("raise [registry] max_requests in the settings of the mirrors")
             }
+            (Self::NotReady, _) => Remedy::Advice(
+                "set the chart's startupTaint.enabled, and add its taint to your node pools, so that a new node's pods wait for its mirror",
+            ),
             (
                 Self::PassedOn | Self::Blocked | Self::Denied | Self::NotFound | Self::Unavailable,
                 _,

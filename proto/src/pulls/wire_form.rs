@@ -34,7 +34,7 @@ macro_rules! wire_enum {
 
 wire_enum!(PullKind: Pull, Preheat);
 wire_enum!(PullOutcome: Running, Complete, Checked, Cancelled, Failed, Refused, Bypassed);
-wire_enum!(PullProblem: NotMirrored, NoCredentials, Busy, PassedOn, Blocked, Denied, NotFound, Unavailable);
+wire_enum!(PullProblem: NotMirrored, NoCredentials, Busy, PassedOn, Blocked, Denied, NotFound, Unavailable, NotReady);
 wire_enum!(DiskItemKind: Image, Model, File, Layers);
 
 fn valid<W, T: TryFrom<W>>(received: Vec<W>, limit: usize) -> Vec<T> {

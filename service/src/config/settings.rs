@@ -260,8 +260,10 @@ settings! {
         node: Option<String> = value(Text, |item| Ok(parse::named::<HostId>(item)?.to_string())).optional(),
         /// Manager: jobs and pins also select by Node labels.
         node_labels: bool = boolean().or(false),
+        /// Manager: reads how long pods waited for images from the kubelets' events.
+        pull_events: bool = boolean().or(false),
         /// Manager: the mirrors' DaemonSet, `[namespace/]name`. Absent mirrors that it no longer schedules have left
-        /// permanently.
+        /// permanently, and its pending pods are reported.
         mirror_daemon_set: Option<String> = value(Text, parse::kubernetes_daemon_set).optional(),
         /// Manager: the same for seeds.
         seed_stateful_set: Option<String> = value(Text, parse::kubernetes_stateful_set).optional(),

@@ -45,10 +45,10 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
         };
         ensure!(leave().await.is_err(), "a running mirror has left");
         cluster.mirrors[0].stop().await?;
-        prints(scene, "status", 0, &["ok 2/3", "mirror-1 is away"]).await?;
+        prints(scene, "status", 0, &["ok 1/2", "mirror-1 is away"]).await?;
         cluster.mirrors[1].kill()?;
         let dead = [
-            "degraded 1/3",
+            "degraded 0/2",
             "mirror-2 is down",
             "darner nodes rm mirror-2",
         ];
@@ -81,12 +81,12 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
             &["mirror-2 failed"],
         )
         .await?;
-        prints(scene, "images", 0, &[" 1/2 "]).await?;
+        prints(scene, "images", 0, &[" 0/1, 1 seed "]).await?;
         prints(
             scene,
             &format!("rollout {image}"),
             1,
-            &["1 of 2 nodes; 1 down (mirror-2)"],
+            &["0 of 1 nodes; 1 down (mirror-2)"],
         )
         .await?;
         let unconfirmed = [" 1/2 ", "1 down (mirror-2)"];
@@ -99,6 +99,7 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
         run_json(scene, &["job", "retry", &job])?;
         prints(scene, &format!("job wait {job}"), 0, &["mirror-2 left"]).await?;
         cluster.mirrors[1].restart().await?;
-        prints(scene, "status", 0, &["ok 2/2"]).await
+        prints(scene, "nodes", 0, &["mirror-2 mirror up"]).await?;
+        prints(scene, "status", 0, &["ok 1/1"]).await
     });
 }

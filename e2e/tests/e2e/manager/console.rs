@@ -176,7 +176,7 @@ async fn watch_a_pull(
 ) -> Result<()> {
     wait_for_health(browser, site, "OK", "").await?;
     wait_until_live(browser).await?;
-    let up = format!("{} === '{NODES} of {NODES}'", figure("Nodes up"));
+    let up = format!("{} === '{MIRRORS} of {MIRRORS}'", figure("Nodes up"));
     browser.until("all nodes to be up", &up).await?;
     let nothing = format!("{} === '0 B'", figure("Bytes saved"));
     check(browser, "an unused preheat saves nothing", &nothing).await?;

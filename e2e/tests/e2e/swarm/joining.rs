@@ -147,7 +147,13 @@ async fn on_the_first_host(scene: &Scene, second: u32) -> Result<()> {
         .await?;
         // By digest: the registry runs on this thread, so it cannot answer while a command runs.
         let image = upstream.images.tiny.digest_reference(NAME);
-        prints(scene, &format!("rollout {image}"), 0, &["2 of 2 nodes"]).await?;
+        prints(
+            scene,
+            &format!("rollout {image} --nodes"),
+            0,
+            &["first true complete", "1 of 1 nodes"],
+        )
+        .await?;
         joined.signal(Signal::TERM)?;
         joined.wait().await?;
     }

@@ -310,7 +310,7 @@ impl TotalsPeriod {
         (self.first_hour..self.end_hour).contains(&total.hour)
     }
 
-    fn text(self) -> String {
+    pub(super) fn text(self) -> String {
         let since = utc_text(self.first_hour * HOUR_MS);
         if self.is_open {
             format!("since {since} UTC")

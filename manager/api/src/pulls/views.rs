@@ -9,6 +9,8 @@ use darner_proto::pulls::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::waits::PodWait;
+
 /// A pull on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -25,6 +27,9 @@ pub struct PullView {
     pub main_source: Option<ByteSource>,
     /// The largest of `waits_ms`; null if the pull took no time or bypassed the mirror.
     pub waited_for: Option<WaitCause>,
+    /// Missing unless the manager has a kubelet's event for this pull.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_wait: Option<PodWait>,
     #[serde(flatten)]
     pub record: PullRecord,
 }
@@ -57,8 +62,34 @@ impl PullView {
                 .waits_ms
                 .largest()
                 .filter(|_| record.outcome != PullOutcome::Bypassed),
+            pod_wait: None,
             record,
         }
+    }
+
+    pub fn with_wait(mut self, wait: Option<PodWait>) -> Self {
+        if let Some(wait) = &wait {
+            let rest = self
+                .summary
+                .strip_prefix("Took ")
+                .map(|rest| format!("The mirror took {rest}"));
+            self.summary = format!(
+                "{} {}",
+                wait.sentence(),
+                rest.as_ref().unwrap_or(&self.summary)
+            );
+        }
+        Self {
+            pod_wait: wait,
+            ..self
+        }
+    }
+
+    /// `None` if no request reached the mirror.
+    pub fn download_ms(&self) -> Option<u64> {
+        let has_requests = self.record.problem != Some(PullProblem::NotReady);
+        let measured = self.pod_wait.as_ref().and_then(|wait| wait.download_ms);
+        measured.or(has_requests.then_some(self.record.duration_ms))
     }
 
     /// The pull as lists have it.
@@ -235,6 +266,7 @@ pub fn problem_text(problem: PullProblem) -> &'static str {
         PullProblem::Denied => "the registry refused the client's credentials",
         PullProblem::NotFound => "the registry has no such content",
         PullProblem::Unavailable => "no source delivered",
+        PullProblem::NotReady => "the node's mirror was not ready yet",
     }
 }
 

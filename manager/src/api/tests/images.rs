@@ -41,7 +41,7 @@ async fn images_are_shown_with_layers_and_holders() {
     let expected = json!([{
         "repository": "docker.io/a/open", "tags": ["latest"], "digest": open, "private": false,
         "platform": "linux/amd64", "size_bytes": 600, "layers": 2, "nodes": 2, "complete_nodes": 1,
-        "cluster_nodes": 2, "nodes_elsewhere": 0,
+        "cluster_nodes": 2, "nodes_elsewhere": 0, "complete_seeds": 0, "cluster_seeds": 0,
     }]);
     assert_eq!(list["items"], expected);
     assert_eq!(
@@ -406,7 +406,7 @@ async fn answers_name_the_nodes_that_this_manager_does_not_hear() {
     assert!(
         overview["remarks"]
             .to_string()
-            .contains("images of 1 of 2 nodes"),
+            .contains("images of 1 of 2 mirrors and seeds"),
         "{overview}"
     );
 

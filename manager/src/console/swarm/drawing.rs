@@ -162,7 +162,7 @@ fn heading(rollout: &SwarmRollout) -> Markup {
         div.heading {
             h2 { (badge(tone, state)) " " a href=(link("/pulls", "name", &rollout.name)) { (text::breakable(pulls::short_name(&rollout.name))) } }
             p.note {
-                strong { (tally(rollout.nodes(), rollout)) }
+                strong { @if rollout.mirrors().next().is_some() { (tally(rollout.mirrors(), rollout)) } @else { (tally(rollout.nodes(), rollout)) } }
                 @if rollout.is_running() { " · running for " (took) } @else { " · took " (took) " · " (text::time(rollout.ended_ms)) }
                 @if rollout.is_partial { " · only the latest pulls are shown; " a href=(link("/rollout", "image", &rollout.name)) { "check all nodes" } }
             }
@@ -183,7 +183,10 @@ fn state(node: &PullingNode) -> String {
         PullOutcome::Running => {
             format!("{} % · {}", percent(node), text::speed(node.rates.total()))
         }
-        PullOutcome::Complete => format!("done in {}", duration_text(node.duration_ms)),
+        PullOutcome::Complete => match node.ready_ms {
+            Some(ready_ms) => format!("ready in {}", duration_text(ready_ms)),
+            None => format!("downloaded in {}", duration_text(node.duration_ms)),
+        },
         outcome => format!("{} at {} %", outcome.as_str(), percent(node)),
     }
 }

@@ -57,6 +57,8 @@ pub(super) struct PullingNode {
     pub(super) pull: PullId,
     pub(super) outcome: PullOutcome,
     pub(super) duration_ms: u64,
+    /// The wait of its pod, once the kubelet has reported it.
+    pub(super) ready_ms: Option<u64>,
     pub(super) size_bytes: u64,
     pub(super) bytes: SourceBytes,
     /// Bytes per second; zero unless the pull runs.
@@ -244,6 +246,7 @@ impl PullingNode {
             pull: record.id,
             outcome: record.outcome,
             duration_ms: record.duration_ms,
+            ready_ms: pull.view.pod_wait.as_ref().map(|wait| wait.ready_ms),
             size_bytes: pull.size_bytes,
             bytes: record.bytes,
             rates: match rate {

@@ -145,7 +145,11 @@ impl PullRecorder {
     /// A function that reports a lack of CPU time.
     pub fn watch_cpu(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
         let starvation = self.0.starvation.clone();
-        move || starvation.lock().problem()
+        move || {
+            starvation
+                .lock()
+                .problem(darner_service::kubernetes::is_in_pod())
+        }
     }
 
     /// All records, private ones included, and the totals since the start.

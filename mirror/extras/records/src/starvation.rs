@@ -47,14 +47,18 @@ impl CpuStarvation {
         self.total
     }
 
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self, is_in_pod: bool) -> Option<String> {
         let starved: u64 = self.recent.iter().map(|interval| interval.length).sum();
         let running: u64 = self.recent.iter().map(|interval| interval.running).sum();
         (starved >= NOTED_AFTER).then(|| {
             let cores = running as f64 / starved as f64;
+            let remedy = if is_in_pod {
+                "raise the CPU request and any CPU limit in the chart's mirror.resources or seed.resources"
+            } else {
+                "raise the CPUWeight of its systemd slice or the CPU shares of its container, and any CPU limit"
+            };
             format!(
-                "the process is starved of CPU time, which slows pulls: it got {cores:.1} cores when it needed \
-                 more; raise its CPU request or the CPUWeight of its systemd slice, and any CPU limit"
+                "the process is starved of CPU time, which slows pulls: it got {cores:.1} cores when it needed more; {remedy}"
             )
         })
     }
@@ -82,10 +86,15 @@ mod tests {
     #[test]
     fn lasting_starvation_is_noted_for_two_minutes() {
         let brief = after(3, 100, 2700);
-        assert_eq!((brief.total(), brief.problem()), (3 * SECOND, None));
+        assert_eq!((brief.total(), brief.problem(false)), (3 * SECOND, None));
         let mut lasting = after(10, 100, 900);
-        assert!(lasting.problem().unwrap().contains("0.1 cores"));
+        let [on_host, in_pod] = [false, true].map(|it| lasting.problem(it).unwrap());
+        assert!(on_host.contains("0.1 cores") && on_host.contains("CPUWeight"));
+        assert!(in_pod.contains("mirror.resources") && !in_pod.contains("systemd"));
         lasting.add_sample(130 * SECOND, ThreadTimes::default());
-        assert_eq!((lasting.total(), lasting.problem()), (9 * SECOND, None));
+        assert_eq!(
+            (lasting.total(), lasting.problem(false)),
+            (9 * SECOND, None)
+        );
     }
 }

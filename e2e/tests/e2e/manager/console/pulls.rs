@@ -74,7 +74,7 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
 
         browser.fill("#node", "mirror-2").await?;
         browser.press("Filter").await?;
-        follow_link(browser, "Took").await?;
+        follow_link(browser, "Download").await?;
         follow_link(browser, "Size").await?;
         let (rows, by_size) = (
             texts(browser, "tbody th").await?,
