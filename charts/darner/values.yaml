@@ -104,6 +104,9 @@ relay:
 # Mirrors also use the Node's image list to detect pulls that bypass them.
 nodeLabels: { enabled: true }
 
+# The manager reads how long pods waited for images from the kubelets' events. The RBAC permission covers all events of the cluster.
+pullEvents: { enabled: true }
+
 # docs/how-to/start-faster.md explains pre-pulling and the startup taint, and the RBAC permissions that they need.
 # Pre-pulls the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
 # The annotation also works on a pod template, and "false" exempts a workload from its namespace's annotation. Image volumes
@@ -172,8 +175,7 @@ dashboard: { enabled: false, labels: { grafana_dashboard: "1" }, annotations: {}
 networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
 
 # `helm test` reads this image through the mirror of every node, twice. It also has each kubelet pull Darner's own image,
-# and fails if that bypasses the mirror. With image.pullPolicy=Never it skips that pull. The test covers the nodes that
-# existed at the last install or upgrade.
+# and fails if that bypasses the mirror. With image.pullPolicy=Never it skips that pull.
 test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 
 # Each of the roles below also takes:
@@ -189,7 +191,7 @@ test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 #   affinity: {}
 #   topologySpreadConstraints:           # default: seeds and controllers spread over nodes
 #     - { maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway }  # selects the role's pods
-#   podSecurityContext: {}               # these two are merged into the chart's
+#   podSecurityContext: {}               # these two are merged into the chart's; seLinuxOptions replaces the mirrors' spc_t
 #   securityContext: {}
 #   dnsConfig: {}
 #   hostAliases: []
@@ -267,9 +269,11 @@ seed:
     requests: { cpu: 200m, memory: 128Mi }
     limits: { memory: 1Gi }
   # Growing a volume needs allowVolumeExpansion. Volumes cannot shrink, so a rollback to a smaller size reports an error, but
-  # applies everything else. Without a default StorageClass, each seed uses up to 10 GiB of its node's disk.
+  # applies everything else.
   persistence:
     enabled: true
+    # Each seed uses up to 10 GiB of its node's disk instead of a volume, as it does without a default StorageClass.
+    temporary: false
     size: 100Gi
     storageClass: ""
     annotations: {}
@@ -283,7 +287,7 @@ mirror:
   # Keeps that directory when the chart is uninstalled. Imported images are always kept. So is the cache if the API
   # server does not confirm that the DaemonSet was deleted; the mirror logs that.
   keepData: false
-  # Mirrors also trust the CA certificates of their node. An init container without privileges copies them from /etc.
+  # Mirrors also trust the CA certificates of their node. The init container copies them from /etc.
   nodeTrustStore: true
   # For public and private content together. store.private_capacity in `settings` gives private content separate space.
   capacity: 20GiB
@@ -316,7 +320,7 @@ mirror:
     # Maintains <certsDir>/_default/hosts.toml on each node while its mirror runs, so that containerd tries the mirror
     # first for every registry.
     configure: true
-    # The directory of hosts.toml files, and the only one that the sidecar can write to. auto: when the pod starts, an init
+    # The directory of hosts.toml files, and the only one that the sidecar can write to. auto: when the pod starts, the init
     # container finds it in /etc/containerd, or in that directory of k3s or RKE2. docs/security.md lists the mounts.
     certsDir: auto
     # A registry with its own directory in certsDir bypasses the mirror, unless the sidecar adds the mirror to its hosts.toml

@@ -31,6 +31,13 @@ def render(*flags: str, chart: Path = CHART) -> dict[str, dict]:
     return {f"{it['kind']}/{it['metadata']['name']}": it for it in documents if it}
 
 
+def copy_with_tests(place: Path) -> Path:
+    """Without a cluster, the chart leaves out the objects of `helm test`."""
+    test = shutil.copytree(CHART, place) / "templates/test.yaml"
+    test.write_text(re.sub(r"\(lookup .*?\)", "true", test.read_text()))
+    return place
+
+
 def common_metadata_is_everywhere() -> None:
     for name, document in render(f"--values={HERE}/everything.yaml", USUAL, "--set=extraObjects=null").items():
         for part in (document, document.get("spec", {}).get("template", document)):
@@ -188,14 +195,11 @@ def a_parent_chart_sets_the_registry_of_every_image() -> None:
         dependency = {"name": "darner", "version": "*", "condition": "darner.enabled"}
         description = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]}
         (parent / "Chart.yaml").write_text(flow(description))
-        # Without a cluster, `lookup` finds no node for the pods of `helm test`.
-        test = shutil.copytree(CHART, parent / "charts/darner") / "templates/test.yaml"
-        nodes = 'list (dict "metadata" (dict "name" "a" "labels" .Values.mirror.nodeSelector))'
-        test.write_text(test.read_text().replace('(lookup "v1" "Node" "" "").items', nodes))
+        copy_with_tests(parent / "charts/darner")
         values = "global.imageRegistry=near.example,darner.enabled=true,darner.image.tag=1"
         objects = render(f"--set={values},darner.mirror.settings.limits.upload=50MB/s", chart=parent)
     assert set(re.findall("'image': '(.*?)'", str(objects))) == {"near.example/darner:1"}
-    assert "'near.example/pause:" in str(objects["Pod/darner-test-a"])
+    assert "'near.example/pause:" in str(objects["DaemonSet/darner-test"])
     assert "--set=limits.upload=50MB/s" in str(objects[MIRROR])
 
 
@@ -205,6 +209,49 @@ def openshift_assigns_the_users_of_servers() -> None:
     assert fixed == [MIRROR], fixed
     assert pod_of(objects[MIRROR])["securityContext"]["seLinuxOptions"] == {"type": "spc_t"}
     assert "--owner=65532:65532" in str(objects[MIRROR])
+
+
+def selinux_confines_mirrors_only_if_the_values_say_so() -> None:
+    for flag, expected in {
+        "--set=mirror.podSecurityContext.runAsUser=7": {"type": "spc_t"},
+        "--set=mirror.podSecurityContext.seLinuxOptions.level=s0:c1": {"level": "s0:c1"},
+        f"--values={CHART}/platforms/bottlerocket.yaml": {},
+    }.items():
+        objects = render(flag)
+        assert pod_of(objects.pop(MIRROR))["securityContext"].get("seLinuxOptions", {}) == expected, flag
+        assert "spc_t" not in str(objects), flag
+
+
+def the_readme_asks_for_little_and_upgrades_keep_values() -> None:
+    root = HERE.parent.parent
+    (install,) = re.findall("^helm install .*", (root / "README.md").read_text().replace("\\\n", ""), re.MULTILINE)
+    objects = render(*re.findall(r"--set[ =]\S+", install.replace("--set ", "--set=")))
+    claims = [it["spec"]["resources"] for it in objects.values() if it["kind"] == "PersistentVolumeClaim"]
+    assert claims == [{"requests": {"storage": "1Gi"}}] and "volumeClaimTemplates" not in objects[SEED]["spec"]
+    assert pod_of(objects[SEED])["volumes"][-1]["emptyDir"] == {"sizeLimit": str(10 << 30)}
+    assert len(pod_of(objects[MIRROR])["initContainers"]) == 1
+    for page in [CHART / "README.md", *(root / "docs").rglob("*.md")]:
+        for upgrade in re.findall("^ *helm upgrade .*", page.read_text().replace("\\\n", ""), re.MULTILINE):
+            assert "--reset-then-reuse-values" in upgrade, (page, upgrade)
+
+
+def only_pull_events_let_the_manager_read_events() -> None:
+    for value in ("true", "false"):
+        objects = render("--namespace=n", f"--set=pullEvents.enabled={value}")
+        assert ("'events'" in str(objects["ClusterRole/n-darner-manager"])) == (value == "true")
+        assert ("pull_events" in objects["ConfigMap/darner-settings"]["data"]["manager.toml"]) == (value == "true")
+
+
+def the_test_runs_beside_the_mirrors_and_only_reads() -> None:
+    assert not [name for name in render() if name.endswith("-test")]
+    with tempfile.TemporaryDirectory() as directory:
+        chart = copy_with_tests(Path(directory) / "darner")
+        objects = render("--set=mirror.nodeSelector.pool=a,startupTaint.enabled=true", chart=chart)
+    test = pod_of(objects["DaemonSet/darner-test"])
+    for field in ("nodeSelector", "tolerations", "affinity"):
+        assert test[field] == pod_of(objects[MIRROR])[field], field
+    assert {verb for rule in objects["Role/darner-test"]["rules"] for verb in rule["verbs"]} == {"get", "list"}
+    assert not test["automountServiceAccountToken"] and "'ports'" not in str([test, objects["Pod/darner-test"]])
 
 
 def platforms_need_no_directory_in_etc() -> None:
@@ -317,6 +364,10 @@ nested_keys_override_dotted_keys()
 commands_in_the_managers_pod_open_its_database()
 a_parent_chart_sets_the_registry_of_every_image()
 openshift_assigns_the_users_of_servers()
+selinux_confines_mirrors_only_if_the_values_say_so()
+the_readme_asks_for_little_and_upgrades_keep_values()
+only_pull_events_let_the_manager_read_events()
+the_test_runs_beside_the_mirrors_and_only_reads()
 platforms_need_no_directory_in_etc()
 long_running_containers_get_only_what_they_need()
 fast_unpacking_costs_no_node_its_mirror()

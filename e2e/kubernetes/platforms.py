@@ -187,8 +187,9 @@ def unseen_bypass(cluster: Cluster) -> None:
     helm("install", "--create-namespace", "--set=withoutServers.enabled=true,mirror.containerd.configure=false")
     node = cluster.nodes[0]
     assert "Phase:          Failed" in helm_test()
-    assert "has not asked the mirror" in kubectl("logs", f"darner-test-{node.name}", "--container=second")
-    kubectl("delete", "pods", "--selector=app.kubernetes.io/component=test")
+    assert f"{node.name}: error: the container runtime has not asked the mirror" in kubectl("logs", "darner-test")
+    assert "darner-test" not in kubectl("get", "daemonsets")
+    kubectl("delete", "pod", "darner-test")
     assert runtime_warning(node) == ""
     # Pulls of a mirror's first seconds do not count.
     time.sleep(15)

@@ -22,6 +22,7 @@ import outage
 import platforms
 import relay
 import starts
+import waits
 import without_registry
 from cluster import (
     CONSOLE,
@@ -38,6 +39,7 @@ from cluster import (
     wait_for,
 )
 from release import (
+    HELM_3,
     HELM_4,
     IMAGE,
     PROGRAM,
@@ -195,10 +197,7 @@ def pulls(cluster, registry="docker.io", address="registry-1.docker.io"):
 @scene
 def test(cluster):
     """`helm test` checks the mirror of every node."""
-    before = list(map(served, cluster.nodes))
-    output = run("helm", "test", "darner", "--namespace=darner", "--timeout=180s")
-    assert output.count("Phase:          Succeeded") == len(cluster.nodes), output
-    assert all(served(node) > bytes for node, bytes in zip(cluster.nodes, before)), output
+    waits.check_helm_test(cluster, HELM_3)
 
 
 @scene
@@ -524,7 +523,7 @@ def last_release(cluster: Cluster) -> None:
 
 
 scenes += [helm_versions.helm_versions, outage.outage, without_registry.imports, relay.relay, build_pods.build_pods]
-scenes += platforms.SCENES + fast_unpack.SCENES
+scenes += platforms.SCENES + waits.SCENES + fast_unpack.SCENES
 scenes += starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
 
 

@@ -256,7 +256,8 @@ class Cluster:
 
     def every_query_has_data(self) -> None:
         for title, queries in self.prometheus.panels.items():
-            for query in queries:
+            # These need kubelets, so the Kubernetes scene `pod_waits` checks their metric.
+            for query in (it for it in queries if "pod_wait" not in it):
                 values = self.prometheus.history(query)
                 assert any(values) and all(map(math.isfinite, values)), f"{title}: {query}: {values}"
 

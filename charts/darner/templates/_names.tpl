@@ -130,6 +130,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- if eq (index . 1) "manager" -}}
 {{- $name := include "darner.name" (index . 0) -}}
 {{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets" "statefulsets") "resourceNames" (list (print $name "-mirror") (print $name "-seed")) "verbs" (list "get")) -}}
+{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "list" "watch")) -}}
 {{- end -}}
 {{ with $rules }}{{ toJson . }}{{ end }}
 {{- end }}
@@ -162,6 +163,9 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- if or $checksRuntime (and $labels (eq $role "mirror")) $follows $untaints }}
 - { apiGroups: [""], resources: [events], verbs: [create] }
+{{- end }}
+{{- if and (eq $role "manager") ($values.pullEvents).enabled }}
+- { apiGroups: [""], resources: [events], verbs: [watch] }
 {{- end }}
 {{- if $follows }}
 - { apiGroups: [""], resources: [namespaces], verbs: [list, watch] }

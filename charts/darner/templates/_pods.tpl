@@ -5,7 +5,7 @@
 {{- $values := index $root.Values (index . 1) -}}
 {{- /* Nothing that changes with the chart alone: that would restart every pod. */ -}}
 {{- $annotations := dict "checksum/settings" (include "darner.settings" . | sha256sum) -}}
-{{- if and $values.persistence (eq (include "darner.storage" .) "temporary") -}}
+{{- if and $values.persistence (not $values.persistence.temporary) (eq (include "darner.storage" .) "temporary") -}}
 {{- $_ := set $annotations "darner/storage" "temporary" -}}
 {{- end -}}
 labels: {{- merge (include "darner.selector" . | fromYaml) ($values.podLabels | default dict) ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
@@ -17,7 +17,12 @@ annotations: {{- merge $annotations ($values.podAnnotations | default dict) ($ro
 {{- if and (index . 0).Values.platformAssignsUsers (ne (index . 1) "mirror") -}}
 {{- $default = omit $default "runAsUser" "runAsGroup" "fsGroup" -}}
 {{- end -}}
-{{ mergeOverwrite $default ((index (index . 0).Values (index . 1)).podSecurityContext | default dict) | toYaml }}
+{{- $own := (index (index . 0).Values (index . 1)).podSecurityContext | default dict -}}
+{{- /* SELinux lets the usual type of containers write to no host path. Nodes without SELinux ignore this. */ -}}
+{{- if and (eq (index . 1) "mirror") (not (hasKey $own "seLinuxOptions")) -}}
+{{- $_ := set $default "seLinuxOptions" (dict "type" "spc_t") -}}
+{{- end -}}
+{{ mergeOverwrite $default $own | toYaml }}
 {{- end }}
 
 {{- define "darner.podSpec" -}}
@@ -34,6 +39,27 @@ imagePullSecrets: {{- include "darner.keyedList" (list $root . "darner.pullSecre
 {{- with $values.priorityClassName | default (include "darner.ownPriorityClass" .) }}
 priorityClassName: {{ . }}
 {{- end }}
+{{- include "darner.placement" . }}
+{{- with pick $values "dnsConfig" }}
+{{ toYaml . }}
+{{- end }}
+{{- with $values.hostAliases }}
+hostAliases: {{- include "darner.keyedList" (list $root . "darner.hostAliases") | nindent 2 }}
+{{- end }}
+{{- $overNodes := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
+{{- $ownPods := dict "matchLabels" (include "darner.selector" . | fromYaml) }}
+{{- with $values.topologySpreadConstraints | default (has (index . 1) (list "seed" "controller") | ternary (list $overNodes) list) }}
+topologySpreadConstraints:
+  {{- range . }}
+  - {{ set (deepCopy .) "labelSelector" (dig "labelSelector" $ownPods .) | toJson }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The nodes on which a role's pods may run. */}}
+{{- define "darner.placement" -}}
+{{- $root := index . 0 -}}
+{{- $values := index $root.Values (index . 1) -}}
 {{- with $values.nodeSelector }}
 nodeSelector: {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -49,20 +75,6 @@ tolerations: {{- toYaml . | nindent 2 }}
 affinity: {{- include "darner.mirrorAffinity" $root | nindent 2 }}
 {{- else if $values.affinity }}
 affinity: {{- toYaml $values.affinity | nindent 2 }}
-{{- end }}
-{{- with pick $values "dnsConfig" }}
-{{ toYaml . }}
-{{- end }}
-{{- with $values.hostAliases }}
-hostAliases: {{- include "darner.keyedList" (list $root . "darner.hostAliases") | nindent 2 }}
-{{- end }}
-{{- $overNodes := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
-{{- $ownPods := dict "matchLabels" (include "darner.selector" . | fromYaml) }}
-{{- with $values.topologySpreadConstraints | default (has (index . 1) (list "seed" "controller") | ternary (list $overNodes) list) }}
-topologySpreadConstraints:
-  {{- range . }}
-  - {{ set (deepCopy .) "labelSelector" (dig "labelSelector" $ownPods .) | toJson }}
-  {{- end }}
 {{- end }}
 {{- end }}
 
@@ -86,13 +98,11 @@ args:
   {{- range $setting, $_ := include "darner.dottedFiles" $values.files | fromJson }}
   - --set={{ $setting }}=/etc/darner-files/{{ $setting }}
   {{- end }}
-startupProbe:
-  httpGet: { path: /healthz, port: metrics }
-  periodSeconds: 2
-  failureThreshold: 30
 readinessProbe:
   httpGet: { path: /readyz, port: metrics }
-  periodSeconds: 5
+  {{- /* A new node waits for its mirror. A startup probe would add a round; the liveness probe leaves time for a start. */}}
+  periodSeconds: {{ eq $role "mirror" | ternary 1 5 }}
+  failureThreshold: {{ eq $role "mirror" | ternary 15 3 }}
 livenessProbe:
   httpGet: { path: /healthz, port: metrics }
   periodSeconds: 20

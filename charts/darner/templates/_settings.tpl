@@ -84,6 +84,9 @@ pod_{{ $key }} = {{ quote $value }}
 {{- end }}
 {{- if eq $role "manager" }}
 node_labels = {{ ($root.Values.nodeLabels).enabled | default false }}
+{{- if ($root.Values.pullEvents).enabled }}
+pull_events = true
+{{- end }}
 mirror_daemon_set = "{{ $name }}-mirror"
 seed_stateful_set = "{{ $name }}-seed"
 {{- if ne $root.Values.image.pullPolicy "Never" }}

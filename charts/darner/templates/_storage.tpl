@@ -19,8 +19,8 @@
 {{- end -}}
 {{- end }}
 
-{{/* "volume"; "none" if the values want none; or "temporary" if the cluster had none to give at the install. Only a
-     storageClass in the values ends "temporary", because the role then starts empty. */}}
+{{/* "volume"; "none" if the values want none; or "temporary" if the values say so, or the cluster had no volume to give at
+     the install. Only a storageClass in the values ends the latter, because the role then starts empty. */}}
 {{- define "darner.storage" -}}
 {{- $root := index . 0 -}}
 {{- $role := index . 1 -}}
@@ -28,6 +28,8 @@
 {{- $isUnused := ternary (gt (int $values.replicas) 1) (eq (int $values.replicas) 0) (eq $role "manager") -}}
 {{- if or $isUnused $root.Values.withoutServers.enabled (not $values.persistence.enabled) -}}
 none
+{{- else if $values.persistence.temporary -}}
+temporary
 {{- else if $values.persistence.storageClass -}}
 volume
 {{- else -}}

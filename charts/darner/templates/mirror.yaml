@@ -13,6 +13,8 @@
 {{- $watches := include "darner.watchesContainerd" . }}
 {{- $links := printf "/run/darner-mounts/%s/%s" .Release.Namespace $name }}
 {{- $fastUnpack := (.Values.fastUnpack).enabled }}
+{{- $configures := .Values.mirror.containerd.configure }}
+{{- $copies := or $configures $fastUnpack }}
 {{- $searched := dict }}
 {{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
@@ -101,82 +103,66 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 60
       initContainers:
-        # The node's directory is made by the kubelet, for root.
-        - name: data-dir
-          {{- include "darner.hostContainer" (list . "CHOWN") | nindent 10 }}
+        # Only this container sees the node's /etc, and containerd's database with the settings of every container. It gives
+        # the mirror its directory, and copies what the other containers need, without credentials.
+        - name: init
+          {{- include "darner.hostContainer" (list . "CHOWN" "SETGID" "SETUID") | nindent 10 }}
           {{- $owner := mergeOverwrite (include "darner.podSecurity" (list . "mirror") | fromYaml) (.Values.mirror.securityContext | default dict) }}
-          args: ["setup", "data-dir", "/var/lib/darner", "--owner={{ int $owner.runAsUser }}:{{ int $owner.runAsGroup }}"]
-          volumeMounts:
-            - { name: data, mountPath: /var/lib/darner }
-        {{- if .Values.mirror.containerd.root }}
-        # Lists the images that containerd has. The mirror itself does not see that database, which also has the
-        # settings of every container.
-        - name: runtime-images
-          image: {{ include "darner.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: ["setup", "runtime-images", "--choose-in=/host/containerd"]
-          resources: {{- toYaml .Values.mirror.setupResources | nindent 12 }}
-          securityContext: {{- include "darner.roleSecurity" (list . "mirror") | nindent 12 }}
-          volumeMounts:
-            - { name: data, mountPath: /var/lib/darner }
-            - { name: chosen-containerd, mountPath: /host/containerd }
-            {{- range $short, $_ := $roots }}
-            - { name: {{ $short }}-metadata, mountPath: /host/containerd/{{ $short }}/metadata, readOnly: true }
-            {{- end }}
-        {{- end }}
-        {{- if .Values.mirror.nodeTrustStore }}
-        # Copies the certificate authorities that the node trusts. The mirror itself does not see the node's /etc.
-        - name: trust-store
-          image: {{ include "darner.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: ["setup", "trust-store", "--root=/host"]
-          resources: {{- toYaml .Values.mirror.setupResources | nindent 12 }}
-          securityContext: {{- include "darner.roleSecurity" (list . "mirror") | nindent 12 }}
-          volumeMounts:
-            - { name: data, mountPath: /var/lib/darner }
-            - { name: node-etc, mountPath: /host/etc, readOnly: true }
-        {{- end }}
-        {{- if $setsDiscard }}
-        - name: discard-layers
-          {{- include "darner.hostContainer" (list .) | nindent 10 }}
-          args: ["setup", "discard-layers", "{{ .Values.mirror.containerd.discardUnpackedLayers }}", "--root=/host"]
-          volumeMounts:
-            - { name: containerd, mountPath: /host/etc/containerd }
-        {{- end }}
-        {{- if .Values.mirror.containerd.configure }}
-        # Copies what containerd's settings name in /etc, without credentials, and chooses the sidecar's directories.
-        - name: node-files
-          {{- include "darner.hostContainer" (list .) | nindent 10 }}
           args:
             - setup
-            - node-files
+            - init-pod
+            - /var/lib/darner
+            - --owner={{ int $owner.runAsUser }}:{{ int $owner.runAsGroup }}
+            {{- if $configures }}
             {{- include "darner.certsDirFlags" . | nindent 12 }}
+            {{- else }}
+            - --root=/host
+            {{- end }}
+            {{- if $copies }}
             - --copy-to=/copy
+            {{- end }}
             {{- if $searched }}
             - --links=/links
             {{- end }}
+            {{- if $setsDiscard }}
+            - --discard-layers={{ .Values.mirror.containerd.discardUnpackedLayers }}
+            {{- end }}
+            {{- if $roots }}
+            - --choose-in=/host/containerd
+            {{- end }}
+            {{- if .Values.mirror.nodeTrustStore }}
+            - --trust-store
+            {{- end }}
           volumeMounts:
+            - { name: data, mountPath: /var/lib/darner }
+            {{- if or $copies .Values.mirror.nodeTrustStore }}
+            - { name: node-etc, mountPath: /host/etc{{ if not $searched }}, readOnly: true{{ end }} }
+            {{- end }}
+            {{- if $copies }}
             - { name: node-copy, mountPath: /copy }
+            {{- end }}
+            {{- if $configures }}
             - { name: node-authorities, mountPath: /run/darner-node }
+            {{- end }}
             {{- if $searched }}
             - { name: node-links, mountPath: /links }
-            - { name: node-etc, mountPath: /host/etc }
             {{- range $volume, $path := $searched }}
             - { name: {{ $volume }}, mountPath: /host{{ $path }} }
             {{- end }}
             {{- else }}
-            - { name: node-etc, mountPath: /host/etc, readOnly: true }
+            {{- if $configures }}
             - { name: node-certs-dir, mountPath: /host/certs.d, readOnly: true }
             {{- end }}
-        {{- else if $fastUnpack }}
-        # Copies containerd's settings, without credentials.
-        - name: node-files
-          {{- include "darner.hostContainer" (list .) | nindent 10 }}
-          args: ["setup", "node-files", "--root=/host", "--copy-to=/copy"]
-          volumeMounts:
-            - { name: node-copy, mountPath: /copy }
-            - { name: node-etc, mountPath: /host/etc, readOnly: true }
-        {{- end }}
+            {{- if $setsDiscard }}
+            - { name: containerd, mountPath: /host/etc/containerd }
+            {{- end }}
+            {{- end }}
+            {{- if $roots }}
+            - { name: chosen-containerd, mountPath: /host/containerd }
+            {{- range $short, $_ := $roots }}
+            - { name: {{ $short }}-metadata, mountPath: /host/containerd/{{ $short }}/metadata, readOnly: true }
+            {{- end }}
+            {{- end }}
       containers:
         - {{- include "darner.container" (list . "mirror") | nindent 10 }}
           env: {{- include "darner.environment" (list . "mirror" (include "darner.mirrorVariables" .)) | nindent 12 }}

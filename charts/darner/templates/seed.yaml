@@ -3,7 +3,7 @@
 {{- $hasVolume := eq (include "darner.storage" (list . "seed")) "volume" }}
 {{- $there := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if and $there $hasVolume (not $there.spec.volumeClaimTemplates) }}
-{{- fail (printf "Kubernetes cannot add volumes to running seeds. First run: kubectl -n %s delete statefulset %s" .Release.Namespace $name) }}
+{{- fail (printf "Kubernetes cannot add volumes to running seeds. To keep your values, upgrade with --reset-then-reuse-values. To add volumes, first run: kubectl -n %s delete statefulset %s" .Release.Namespace $name) }}
 {{- end }}
 apiVersion: v1
 kind: Service

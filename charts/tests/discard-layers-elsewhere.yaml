@@ -1,0 +1,4 @@
+mirror:
+  containerd: { certsDir: /etc/containerd/hosts, discardUnpackedLayers: true }
+seed:
+  persistence: { temporary: true }
