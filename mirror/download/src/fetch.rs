@@ -204,6 +204,9 @@ async fn run_of_pieces(
         })
         .await;
     context.shared.waits.set_parent_throttled(body.is_throttled);
+    if body.is_throttled {
+        context.send(DownloadEvent::ParentThrottled).await;
+    }
     let senders = stated_senders(
         body.senders.as_ref(),
         &context.store,

@@ -385,6 +385,7 @@ impl DownloadState {
                 let kind = FailureKind::Unreachable;
                 core.report(SessionInput::ParentFailed(core.id, parent, kind));
             }
+            DownloadEvent::ParentThrottled => self.exchange.parent_throttled(),
             DownloadEvent::ProbeAnswered => self.wait.probe_answered(now),
             DownloadEvent::PartialPiece => self.wait.received(now),
             DownloadEvent::Restored { index, is_intact } => self.restored(index, is_intact),

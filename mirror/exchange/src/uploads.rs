@@ -407,7 +407,7 @@ impl Uploads {
     }
 
     /// First come, first served within a rank. A source sends a second copy only while its uplink is idle, or if the
-    /// copy is urgent.
+    /// copy is urgent or for a window.
     fn best_request(&self, now: Duration, ignore_reservations: bool) -> Option<(usize, ChosenRun)> {
         // A child that reads slowly must not occupy all slots.
         let per_child = (self.pace.slots() / 2).max(2) as usize;

@@ -4,7 +4,7 @@
 //! reads on, so a stalled client keeps what it has. That is why windows grow only within a part of the memory: the rest lets
 //! new windows begin at their shortest length. Beyond that, layers wait.
 //!
-//! A window has two pieces to 32 MiB. Windows grow within 40 MiB, and layers wait beyond 52 MiB.
+//! A window has at least two pieces. Windows grow within 40 MiB, and layers wait beyond 52 MiB.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

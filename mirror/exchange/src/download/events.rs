@@ -77,6 +77,8 @@ pub enum DownloadEvent {
     },
     /// A parent has long been unreachable for this node's other requests too.
     ParentUnreachable(HostId),
+    /// A parent's upload limit delays its pieces.
+    ParentThrottled,
     /// Upstream has answered [`DownloadAction::Probe`].
     ProbeAnswered,
     /// Part of a piece has arrived from a slow parent.

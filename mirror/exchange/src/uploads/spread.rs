@@ -7,8 +7,8 @@
 //! that gets the piece from no other node loses only a moment. Pieces that were sent least often
 //! are sent first.
 //!
-//! Lease holders and seeds are sources. Their children take turns as owners, across all blobs. A source sends second
-//! copies while its uplink would be idle, or to a child that has waited long.
+//! Lease holders and seeds are sources. Their children without windows take turns as owners, across all blobs. A source
+//! sends second copies while its uplink would be idle, or to a child that has waited long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

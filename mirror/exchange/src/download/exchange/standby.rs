@@ -36,6 +36,7 @@ pub(super) struct StandbyParents {
     silence: Duration,
     ticked_at: Duration,
     pieces: u32,
+    is_throttled: bool,
 }
 
 impl StandbyParents {
@@ -52,6 +53,10 @@ impl StandbyParents {
 impl PeerExchange {
     pub(in super::super) fn prefer(&mut self, parent: HostId) {
         self.standby.preferred = Some(parent);
+    }
+
+    pub(in super::super) fn parent_throttled(&mut self) {
+        self.standby.is_throttled = true;
     }
 
     /// The parents to follow now, in the scheduler's order.
@@ -139,7 +144,8 @@ impl PeerExchange {
             link.busy_until > core.now || link.lacks_hashes() || !link.untrusted.is_empty()
         };
         let bytes = u64::from(standby.pieces) * core.geometry.piece_length();
-        standby.waited >= MAX_WAIT
+        standby.is_throttled
+            || standby.waited >= MAX_WAIT
             || (bytes as f64) < MIN_RATE * standby.waited.saturating_sub(START_TIME).as_secs_f64()
             || self.links.values().any(is_useless)
     }

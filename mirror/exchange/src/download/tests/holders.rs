@@ -92,8 +92,9 @@ fn two_holders_serve_a_download_unless_they_are_slow_or_it_is_long() {
 }
 
 #[test]
-fn a_holder_that_fails_or_has_no_trusted_hashes_ends_the_standby_at_once() {
-    let events: [fn(&str) -> DownloadEvent; 2] = [
+fn a_failed_throttled_or_untrusted_holder_ends_the_standby_at_once() {
+    let events: [fn(&str) -> DownloadEvent; 3] = [
+        |_| DownloadEvent::ParentThrottled,
         |name| closed(name, Some(FailureKind::Unreachable)),
         |name| offer(name, 0..400, false),
     ];

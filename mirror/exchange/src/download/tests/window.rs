@@ -111,13 +111,11 @@ fn slow_holders_hardly_delay_a_window() {
 }
 
 #[test]
-fn equal_holders_share_a_window_however_fast_its_client_is() {
-    for client in [1, 50] {
+fn equal_holders_share_a_window_and_two_suffice_for_a_slow_client() {
+    for (client, holders) in [(1, 4), (50, 2)] {
         let (_, sent) = pass(&[10; 4], client);
-        assert!(
-            sent.iter().all(|pieces| (70..130).contains(pieces)),
-            "{sent:?}"
-        );
+        let has_share = |pieces: &&usize| (280..520).contains(&(**pieces * holders));
+        assert_eq!(sent.iter().filter(has_share).count(), holders, "{sent:?}");
         assert_eq!(sent.iter().sum::<usize>(), 400);
     }
     assert!(pass(&[10; 4], 1).0 * 3 < pass(&[10], 1).0);
