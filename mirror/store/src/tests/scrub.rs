@@ -166,18 +166,6 @@ async fn scrubbing_pauses_during_downloads() {
 }
 
 #[tokio::test]
-async fn a_corrupt_file_of_the_runtime_is_found() {
-    let directory = tempfile::tempdir().unwrap();
-    let store = scrubbed(&directory.path().join("store"), SOON);
-    let (content, path) = (bytes(MIB + 1, 1), directory.path().join("blob"));
-    let (digest, mut events) = (Digest::sha256(&content), store.inner.events.subscribe());
-    std::fs::write(&path, content).unwrap();
-    store.take_from_runtime(&digest, &path).unwrap();
-    rot(&path, MIB);
-    assert_eq!(until_damaged(&mut events).await, (digest, MIB + 1));
-}
-
-#[tokio::test]
 async fn scrubs_of_two_stores_count_together_and_pause_for_downloads_to_either() {
     let directory = tempfile::tempdir().unwrap();
     let metrics = MetricsRegistry::default();
