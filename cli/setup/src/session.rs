@@ -194,6 +194,12 @@ pub(crate) fn plan_setup(
             Ok(planned) => {
                 plan.extend(planned);
                 report.found(found);
+                if *runtime == RuntimeFamily::Docker
+                    && options.fast_unpack
+                    && !options.fast_unpack_for_docker
+                {
+                    report.warn("--fast-unpack is off for Docker unless you name it, as in `darner setup docker --fast-unpack`".to_owned());
+                }
             }
             Err(faults) => report.refused(*runtime, &faults),
         }

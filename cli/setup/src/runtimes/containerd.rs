@@ -295,7 +295,15 @@ pub(crate) fn missed(
     version: Option<&ProgramVersion>,
     address: &str,
 ) -> Option<NodeBypass> {
-    let advise = |found: String, command| Some(NodeBypass::mended_by(found, command));
+    let advise = |found: String, command| {
+        let mut bypass = NodeBypass::mended_by(found, command);
+        // A node of the chart has no `darner` outside the pod.
+        if darner_service::kubernetes::is_in_pod() {
+            bypass.advice +=
+                "; docs/how-to/kubernetes-platforms.md shows how to do that with kubectl";
+        }
+        Some(bypass)
+    };
     let host = view.host;
     let read = current_settings(view, version)
         .and_then(|it| Ok((it.directories()?, it.reads_lists(version), it.excluding()?)));

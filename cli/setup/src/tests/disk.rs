@@ -143,5 +143,6 @@ async fn fast_unpacking_includes_docker_on_request_and_warns_of_its_classic_stor
             for_docker && !has_containerd_store,
             "{report}"
         );
+        assert_eq!(report.contains("off for Docker"), !for_docker, "{report}");
     }
 }
