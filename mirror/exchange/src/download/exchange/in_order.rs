@@ -159,14 +159,16 @@ impl PeerExchange {
         let is_on_time = |link: &ParentLink| {
             link.in_flight > 0 && late.iter().all(|request| request.parent != link.host.id)
         };
+        // A holder from standby may have had no trial, if the window was full when it joined.
+        let keeps_up = |link: &ParentLink| link.pace.is_some() && !self.lags(now, link);
         if self
             .links
             .values()
-            .any(|link| is_on_time(link) && !self.lags(now, link))
+            .any(|link| is_on_time(link) && keeps_up(link))
         {
-            idle.retain(|link| !self.lags(now, link));
+            idle.retain(|link| keeps_up(link));
         }
-        idle.sort_by_key(|link| self.lags(now, link));
+        idle.sort_by_key(|link| (!keeps_up(link), self.lags(now, link)));
     }
 
     /// The first of the `useful` pieces: one as a trial, and a `step` of the window for a parent that has kept up.

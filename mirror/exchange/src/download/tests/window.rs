@@ -31,15 +31,16 @@ fn closed(parent: &str, failure: Option<FailureKind>) -> DownloadEvent {
 fn pass(holders: &[u64], client: u64) -> (u64, Vec<usize>) {
     let names = &["0", "1", "2", "3"][..holders.len()];
     let mut download = download(400);
-    download.start_in_window(plan(0..400, names));
-    let mut due: BTreeMap<u64, Vec<DownloadEvent>> = BTreeMap::new();
-    due.insert(
-        0,
-        names
-            .iter()
+    let answers = |actions: &[DownloadAction]| -> Vec<DownloadEvent> {
+        let parents = actions.iter().filter_map(|action| match action {
+            DownloadAction::Subscribe(parent) => Some(parent.id.as_str()),
+            _ => None,
+        });
+        parents
             .flat_map(|name| [offer(name, 0..400, true), closed(name, None)])
-            .collect(),
-    );
+            .collect()
+    };
+    let mut due = BTreeMap::from([(0, answers(&download.start_in_window(plan(0..400, names))))]);
     let mut sent = vec![0; holders.len()];
     let mut free_at = vec![0; holders.len()];
     let mut cursor = 0;
@@ -66,6 +67,7 @@ fn pass(holders: &[u64], client: u64) -> (u64, Vec<usize>) {
         if actions.contains(&DownloadAction::Complete) {
             return (now, sent);
         }
+        due.entry(now + 1).or_default().extend(answers(&actions));
         for (request, parent, wanted) in fetches(&actions) {
             assert!(wanted.iter().all(|index| *index < cursor + WINDOW));
             let holder: usize = parent.parse().unwrap();
@@ -111,11 +113,13 @@ fn slow_holders_hardly_delay_a_window() {
 }
 
 #[test]
-fn equal_holders_share_a_window_and_two_suffice_for_a_slow_client() {
-    for (client, holders) in [(1, 4), (50, 2)] {
+fn equal_holders_share_a_window_however_fast_its_client_is() {
+    for client in [1, 50] {
         let (_, sent) = pass(&[10; 4], client);
-        let has_share = |pieces: &&usize| (280..520).contains(&(**pieces * holders));
-        assert_eq!(sent.iter().filter(has_share).count(), holders, "{sent:?}");
+        assert!(
+            sent.iter().all(|pieces| (70..130).contains(pieces)),
+            "{sent:?}"
+        );
         assert_eq!(sent.iter().sum::<usize>(), 400);
     }
     assert!(pass(&[10; 4], 1).0 * 3 < pass(&[10], 1).0);
