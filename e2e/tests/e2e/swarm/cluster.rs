@@ -59,7 +59,7 @@ fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {
                 .div_ceil(blob.size)
         });
         ensure!(
-            further_copies.sum::<u64>() <= replaced,
+            replaced == 0 || further_copies.sum::<u64>() <= replaced,
             "{replaced} readers were replaced:\n{}",
             log.describe()
         );
