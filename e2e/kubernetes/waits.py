@@ -67,7 +67,6 @@ def compare_with_kubelets(cluster: Cluster, kind: str) -> None:
         assert bool(pull.get("fast_unpack", {}).get("layers")) == (kind == "fast"), pull
     rollout = darner("rollout", images[0], "--nodes", "--wait", "--timeout=60s")
     assert "is on 2 of 2 nodes" in rollout and "pods waited" in rollout and f"team/{kind}-a-node1" in rollout, rollout
-    assert "READY IN" in darner("pulls")
     team("delete", "pods", *pods)
 
 
@@ -149,7 +148,7 @@ def from_version_0_4(cluster: Cluster) -> None:
             "get", "configmap", "darner-settings", "--output=jsonpath={.data.mirror\\.toml}"
         )
         check_helm_test(cluster, program)
-        assert "DOWNLOAD" in darner("pulls")
+        assert "TOOK" in darner("pulls")
         wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
         assert ("permission to watch events" in kubectl("logs", "deployment/darner-manager")) == bool(denied)
         run_and_roll_out(program, "rollback", "darner", "--namespace=darner")

@@ -37,7 +37,7 @@ const PULLS: ApiCollection<PullView> = ApiCollection {
             column("IMAGE", Shorten, name_cell),
             column("NODE", Omit, |it| it.node.clone()),
             column("OUTCOME", Keep, |it| it.text("/outcome")),
-            column("DOWNLOAD", Keep, |it| cells::milliseconds(it.download_ms())),
+            column("TOOK", Keep, |it| duration_text(it.record.duration_ms)),
             column("WAITED FOR", Keep, |it| it.text("/waited_for")),
             column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
             column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
@@ -253,7 +253,9 @@ impl PullsCommand {
                     sort: Some(self.sort),
                 };
                 let (pulls, has_more) = source.pulls(&query).await?;
-                let has_pods = pulls.iter().any(|it| it.pod_wait.is_some());
+                // Scripts may rely on the columns of a pipe.
+                let has_pods = std::io::IsTerminal::is_terminal(&std::io::stdout())
+                    && pulls.iter().any(|it| it.pod_wait.is_some());
                 output.list(
                     if has_pods {
                         &PULLS_OF_PODS
