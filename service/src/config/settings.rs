@@ -334,9 +334,9 @@ settings! {
         capacity: Option<u64> = reading(Size, parse::size).optional(),
         /// Separate space for private content, outside `capacity`; `0` stores none.
         private_capacity: Option<u64> = reading(Size, parse::size_or_zero).optional(),
-        /// Percentage of the disk kept free by eviction. Imports and files with a TTL go last, and stay with the
-        /// default of 5. Imports may use 4.5 points of it. Default: 20 for mirror pods and on the disk of the kubelet
-        /// or `runtime_content`; else about 5.
+        /// Percentage of the disk kept free by eviction. Imports and files with a TTL are evicted last, and not at all
+        /// for the default reserve of 5 %. With 20, imports stay until only 15.5 % is free. Default: 20 for mirror pods
+        /// and on the disk of the kubelet or `runtime_content`; else about 5.
         keep_free: Option<u32> = value(Number, |item| parse::percent(item, 0..=90)).optional(),
         // Disks corrupt data over years, not days.
         /// How often all digests are verified; `"0s"` never. Corrupt content is quarantined and fetched again.
