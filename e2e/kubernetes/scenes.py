@@ -4,6 +4,7 @@ import contextlib
 import glob
 import json
 import os
+import shlex
 import subprocess
 import sys
 import threading
@@ -30,6 +31,7 @@ from cluster import (
     PASSWORD,
     PLACE,
     PRIVATE,
+    REPOSITORY,
     TOOLS,
     USER,
     Cluster,
@@ -39,6 +41,7 @@ from cluster import (
     wait_for,
 )
 from release import (
+    CHART,
     HELM_3,
     HELM_4,
     IMAGE,
@@ -116,6 +119,16 @@ class Pulls:
         assert not self.failures or error, self.failures[0]
 
 
+def uninstall_with_volumes(cluster: Cluster) -> None:
+    """Leaves no namespace, and empty volumes for the next install."""
+    platforms.uninstall()
+    run("kubectl", "delete", "namespace", "darner")
+    run("kubectl", "delete", "persistentvolumes", "--all")
+    for node in cluster.nodes:
+        run("find", node.disk / "var/lib/volumes", "-mindepth", "1", "-delete")
+    make_volumes(cluster)
+
+
 @scene
 def without_storage(cluster):
     """Without a default StorageClass the servers use temporary space, until the values name a class."""
@@ -130,12 +143,25 @@ def without_storage(cluster):
         helm("upgrade", "--set=manager.persistence.storageClass=local,seed.persistence.storageClass=local")
     assert kubectl("get", "pvc").count(" Bound ") == 3
     pulls(cluster)
-    platforms.uninstall()
-    run("kubectl", "delete", "namespace", "darner")
-    run("kubectl", "delete", "persistentvolumes", "--all")
-    for node in cluster.nodes:
-        run("find", node.disk / "var/lib/volumes", "-mindepth", "1", "-delete")
-    make_volumes(cluster)
+    uninstall_with_volumes(cluster)
+
+
+@scene
+def readme(cluster: Cluster) -> None:
+    """The README's commands install Darner where Pod Security restricts namespaces by default."""
+    page = (REPOSITORY / "README.md").read_text()
+    commands = [shlex.split(line, comments=True) for line in page.splitlines() if line.startswith(("kubectl", "helm"))]
+    for command in commands:
+        if command[:2] == ["helm", "install"]:
+            # Like a cluster's default level, this applies only if the namespace has no level of its own.
+            kubectl("create", "namespace", "darner", check=False)
+            kubectl("label", "namespace", "darner", "pod-security.kubernetes.io/enforce=restricted", check=False)
+            # The source's chart stands in for the one that `./package push` publishes.
+            command[command.index("oci://registry.example.com/charts/darner")] = CHART
+            command.extend(VALUES)
+        run(*command, timeout=360)
+    pulls(cluster)
+    uninstall_with_volumes(cluster)
 
 
 @scene
