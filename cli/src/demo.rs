@@ -1,4 +1,4 @@
-//! `darner demo`: a whole cluster on this machine, for as long as one pull takes or until it is stopped. No root, no
+//! `darner demo`: a whole cluster on this machine, for a rollout and an outage, or until it is stopped. No root, no
 //! network, nothing left behind.
 //!
 //! All parts are real: a small upstream registry, a manager, a scheduler, a seed and the mirrors. Each has its own data
@@ -34,7 +34,7 @@ use bars::DemoBars;
 use client::DemoClient;
 use cluster::{DemoBaseSettings, DemoCluster, DemoNode, KeptDemo};
 use image::DemoImage;
-use report::{DemoRound, NodeRow};
+use report::{DemoRound, DirectPulls, NodeRow};
 use upstream::DemoUpstream;
 
 use crate::run::{say, show};
@@ -146,11 +146,8 @@ async fn run_demo(
         admin_password: Secret::new(darner_manager::random::hexadecimal::<8>()),
         store_capacity: KEPT_VERSIONS * image.size(),
     });
-    let base = DemoBaseSettings::new(dir, upstream.address(), args.link_rate, kept.clone());
-    let started = cluster.start(base, args.nodes);
-    let started = tokio::time::timeout(START_TIMEOUT, started).await;
-    started
-        .context("the parts of the cluster do not find each other; --verbose shows their log")??;
+    let mut base = DemoBaseSettings::new(dir, upstream.address(), args.link_rate, kept.clone());
+    await_start(cluster.start(&mut base, args.nodes)).await?;
     say(format_args!(
         "A registry, a manager, a scheduler, a seed and {} mirrors, up after {:.1} s. All mirrors pull an image of {} in {} layers at once.",
         args.nodes,
@@ -158,7 +155,12 @@ async fn run_demo(
         report::bytes(image.size()),
         image.layers(),
     ));
-    let demo = DemoContext {
+    say(format_args!(
+        "The registry sends {}, and each node {}. All of them share this machine's CPUs.",
+        report::rate(args.upstream_rate),
+        report::rate(args.link_rate),
+    ));
+    let mut demo = DemoContext {
         client,
         image,
         cluster,
@@ -172,7 +174,10 @@ async fn run_demo(
     show(format_args!("\n{}\n", cold.table()))?;
     let again = demo.round().await?;
     show(format_args!("{}\n", again.sentence()))?;
-    show(format_args!("\n{}\n", cold.comparison(args.upstream_rate)))?;
+    let direct = demo.pull_directly().await?;
+    show(format_args!("\n{}\n", cold.comparison(&direct)))?;
+    let late = demo.pull_in_outage(&base).await?;
+    show(format_args!("\n{}\n", late.in_outage()))?;
     let ratio = cold.ratio() + again.ratio();
     if ratio > MAX_RATIO {
         bail!(
@@ -185,10 +190,15 @@ async fn run_demo(
     Ok(ExitCode::SUCCESS)
 }
 
+async fn await_start(start: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let started = tokio::time::timeout(START_TIMEOUT, start).await;
+    started.context("the parts of the cluster do not find each other; --verbose shows their log")?
+}
+
 struct DemoContext<'a> {
     client: DemoClient,
     image: DemoImage,
-    cluster: &'a DemoCluster,
+    cluster: &'a mut DemoCluster,
     upstream: &'a DemoUpstream,
     /// Whether there is a terminal to draw on.
     bars: bool,
@@ -210,7 +220,7 @@ impl DemoContext<'_> {
                 kept.admin_password.reveal(),
             ))?;
             let round = self.round().await?;
-            show(format_args!("{}\n", round.comparison(args.upstream_rate)))?;
+            show(format_args!("{}\n", round.savings()))?;
             tokio::time::sleep(ROLLOUT_PAUSE).await;
             version += 1;
             self.image =
@@ -240,6 +250,30 @@ impl DemoContext<'_> {
             upstream: self.upstream.sent() - sent_before,
             took,
         })
+    }
+
+    async fn pull_directly(&self) -> anyhow::Result<DirectPulls> {
+        say(format_args!(
+            "For comparison, the same clients now pull straight from the registry."
+        ));
+        let (registry, bar) = (self.upstream.address(), ProgressBar::hidden());
+        let (sent_before, start_time) = (self.upstream.sent(), Instant::now());
+        let nodes = self.cluster.mirrors().iter();
+        let pulls = try_join_all(nodes.map(|_| self.client.pull(&self.image, registry, &bar)));
+        pulls.await.context("a direct pull failed")?;
+        Ok(DirectPulls {
+            sent: (self.upstream.sent() - sent_before).blob_bytes,
+            took: start_time.elapsed(),
+        })
+    }
+
+    /// Stops the registry, and pulls on a node that joins afterwards.
+    async fn pull_in_outage(&mut self, base: &DemoBaseSettings<'_>) -> anyhow::Result<NodeRow> {
+        self.upstream.stop().await?;
+        await_start(self.cluster.add_mirrors(base, 1)).await?;
+        let node = self.cluster.mirrors().last();
+        let node = node.context("no mirror has been started")?;
+        self.pull(node, &ProgressBar::hidden()).await
     }
 
     async fn pull(&self, node: &DemoNode, bar: &ProgressBar) -> anyhow::Result<NodeRow> {

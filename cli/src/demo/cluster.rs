@@ -38,6 +38,7 @@ const ANY_PORT: SocketAddr =
 pub(super) struct DemoCluster {
     parts: Vec<DemoProcess>,
     console: Option<SocketAddr>,
+    scheduler_metrics: MetricsRegistry,
     seed: Option<DemoNode>,
     mirrors: Vec<DemoNode>,
 }
@@ -84,7 +85,7 @@ impl DemoCluster {
     /// scheduler knows all nodes.
     pub(super) async fn start(
         &mut self,
-        mut base: DemoBaseSettings<'_>,
+        base: &mut DemoBaseSettings<'_>,
         mirrors: u16,
     ) -> anyhow::Result<()> {
         let (settings, part) = (base.settings("manager", Role::Mirror)?, self.add());
@@ -112,15 +113,24 @@ impl DemoCluster {
             .await?
             .serve();
         // Start the seed first, so that mirrors learn of it at once.
-        self.seed = Some(self.node(&base, "seed", Role::Seed).await?);
+        self.seed = Some(self.node(base, "seed", Role::Seed).await?);
         wait_for_nodes(metrics, "seed", 1).await?;
-        for number in 1..=mirrors {
-            let node = self
-                .node(&base, &format!("node-{number}"), Role::Mirror)
-                .await?;
+        self.scheduler_metrics = metrics.clone();
+        self.add_mirrors(base, mirrors).await
+    }
+
+    /// Starts further mirrors with empty stores, and returns when the scheduler knows them.
+    pub(super) async fn add_mirrors(
+        &mut self,
+        base: &DemoBaseSettings<'_>,
+        count: u16,
+    ) -> anyhow::Result<()> {
+        for _ in 0..count {
+            let name = format!("node-{}", self.mirrors.len() + 1);
+            let node = self.node(base, &name, Role::Mirror).await?;
             self.mirrors.push(node);
         }
-        wait_for_nodes(metrics, "mirror", u64::from(mirrors)).await?;
+        wait_for_nodes(&self.scheduler_metrics, "mirror", self.mirrors.len() as u64).await?;
         for part in &self.parts {
             part.health.ready().await;
         }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use indicatif::BinaryBytes;
+use indicatif::{BinaryBytes, DecimalBytes};
 
 use super::counts::Fetched;
 use super::upstream::DemoUpstreamCounts;
@@ -27,6 +27,27 @@ pub(super) struct NodeRow {
     pub(super) fetched: Fetched,
     /// Bytes that the node served from its store.
     pub(super) store: u64,
+    pub(super) took: Duration,
+}
+
+impl NodeRow {
+    /// The pull in a sentence, for a node that joined after the registry had stopped.
+    pub(super) fn in_outage(&self) -> String {
+        format!(
+            "With the registry stopped, the new {} pulled the image by its tag in {}: {} from the seed, {} from peers.",
+            self.name,
+            seconds(self.took),
+            bytes(self.fetched.seed),
+            bytes(self.fetched.peers),
+        )
+    }
+}
+
+/// One pull for each node at once, straight from the registry.
+#[derive(Debug)]
+pub(super) struct DirectPulls {
+    /// The bytes of blobs that the registry counted.
+    pub(super) sent: u64,
     pub(super) took: Duration,
 }
 
@@ -80,22 +101,29 @@ impl DemoRound {
         text
     }
 
-    /// What the same pulls would have cost without Darner, from a registry that sends `upstream_rate` bytes a second.
-    pub(super) fn comparison(&self, upstream_rate: u64) -> String {
-        let (direct, sent) = (
-            self.image_bytes * self.nodes.len() as u64,
-            self.upstream.blob_bytes,
-        );
-        let time = (direct * 1000).checked_div(upstream_rate).map(|ms| {
-            format!(
-                ", which takes {} at its rate",
-                seconds(Duration::from_millis(ms))
-            )
-        });
+    /// The bytes that the registry was spared.
+    pub(super) fn savings(&self) -> String {
+        let direct = self.image_bytes * self.nodes.len() as u64;
         format!(
-            "Direct pulls would have cost the registry {}{}.\nWith Darner it sent {} ({:.0} % less), and the pulls took {}.",
+            "Direct pulls would have cost the registry {}.\n{}",
             bytes(direct),
-            time.unwrap_or_default(),
+            self.cost_beside(direct),
+        )
+    }
+
+    pub(super) fn comparison(&self, direct: &DirectPulls) -> String {
+        format!(
+            "Without Darner the registry sent {}, and the pulls took {}.\n{}",
+            bytes(direct.sent),
+            seconds(direct.took),
+            self.cost_beside(direct.sent),
+        )
+    }
+
+    fn cost_beside(&self, direct: u64) -> String {
+        let sent = self.upstream.blob_bytes;
+        format!(
+            "With Darner it sent {} ({:.0} % less), and the pulls took {}.",
             bytes(sent),
             direct.saturating_sub(sent) as f64 * 100.0 / direct as f64,
             seconds(self.took),
@@ -118,6 +146,14 @@ impl DemoRound {
 /// Formats a size for display.
 pub(super) fn bytes(bytes: u64) -> String {
     BinaryBytes(bytes).to_string()
+}
+
+/// Formats a limit in bytes per second, where 0 is none.
+pub(super) fn rate(limit: u64) -> String {
+    match limit {
+        0 => "without a limit".to_owned(),
+        limit => format!("up to {}/s", DecimalBytes(limit)),
+    }
 }
 
 fn seconds(time: Duration) -> String {
@@ -201,10 +237,20 @@ upstream bytes / image bytes = 1.00 for 2 nodes. Every image is the same, byte f
 
     #[test]
     fn direct_pulls_cost_one_image_for_each_node() {
-        let expected = "Direct pulls would have cost the registry 8.00 MiB, which takes 4.0 s at its rate.\n\
+        let expected = "Direct pulls would have cost the registry 8.00 MiB.\n\
                         With Darner it sent 4.00 MiB (50 % less), and the pulls took 1.6 s.";
-        assert_eq!(round().comparison(2 << 20), expected);
-        assert!(round().comparison(0).contains("8.00 MiB.\n"));
+        assert_eq!(round().savings(), expected);
+    }
+
+    #[test]
+    fn the_comparison_has_measured_figures_on_both_sides() {
+        let direct = DirectPulls {
+            sent: 16 << 20,
+            took: Duration::from_millis(900),
+        };
+        let expected = "Without Darner the registry sent 16.00 MiB, and the pulls took 0.9 s.\n\
+                        With Darner it sent 4.00 MiB (75 % less), and the pulls took 1.6 s.";
+        assert_eq!(round().comparison(&direct), expected);
     }
 
     #[test]

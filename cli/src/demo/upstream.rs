@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::{Range, Sub};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -25,10 +26,14 @@ use super::rate_limiter::DemoRateLimiter;
 
 /// Bytes sent at a time; small enough for the rate to be even.
 const CHUNK: usize = 64 << 10;
+/// No client is pulling when the registry stops, so its connections close at once.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Debug)]
 pub(super) struct DemoUpstream {
     address: SocketAddr,
     registry: Arc<DemoRegistryState>,
+    shutdown: ProcessShutdown,
 }
 
 /// What the registry has served.
@@ -75,18 +80,22 @@ impl DemoUpstream {
             )
             .route(&format!("/v2/{REPOSITORY}/blobs/{{digest}}"), get(blob))
             .with_state(registry.clone());
-        let ending = shutdown.clone();
-        shutdown.spawn(async move {
-            let serving = axum::serve(listener, routes);
-            // Connections that are open end with the demonstration.
-            tokio::select! {
-                ended = serving => if let Err(error) = ended {
-                    tracing::error!(%error, "the upstream registry has ended");
-                },
-                () = ending.draining() => {}
-            }
-        });
-        Ok(Self { address, registry })
+        let (draining, cancelled) = (shutdown.clone(), shutdown.cancellation());
+        let serving = axum::serve(listener, routes)
+            .with_graceful_shutdown(async move { draining.draining().await });
+        shutdown.spawn(cancelled.run_until_cancelled_owned(serving.into_future()));
+        Ok(Self {
+            address,
+            registry,
+            shutdown: shutdown.clone(),
+        })
+    }
+
+    /// Closes the port and all connections.
+    pub(super) async fn stop(&self) -> anyhow::Result<()> {
+        let stopped = self.shutdown.finish(STOP_TIMEOUT).await;
+        anyhow::ensure!(stopped, "the registry has a connection that does not close");
+        Ok(())
     }
 
     pub(super) fn address(&self) -> SocketAddr {
@@ -220,8 +229,6 @@ fn not_found(code: &str) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -242,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sent_bytes_are_counted() {
+    async fn sent_bytes_are_counted_until_the_registry_stops() {
         let image = DemoImage::generate(1 << 20, 1);
         let shutdown = ProcessShutdown::default();
         let upstream = DemoUpstream::start(image.clone(), 0, &shutdown)
@@ -268,6 +275,9 @@ mod tests {
             manifest_requests: 1,
         };
         assert_eq!(upstream.sent(), expected);
-        assert!(shutdown.finish(Duration::from_secs(5)).await);
+        upstream.stop().await.unwrap();
+        // The client still has a connection from before.
+        let refused = client.get(format!("{base}/manifests/1")).send().await;
+        assert!(refused.is_err());
     }
 }

@@ -341,11 +341,13 @@ mod timed {
             // It takes a few seconds on an idle machine.
             check_time(took, Duration::from_secs(60))?;
             let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-            ensure!(stdout.contains("1.00"), "{stdout}");
-            ensure!(
-                stdout.contains("would have cost the registry 64.0"),
-                "{stdout}"
-            );
+            for expected in [
+                "upstream bytes / image bytes = 1.00",
+                "Without Darner the registry sent 64.0",
+                "With the registry stopped, the new node-5 pulled the image",
+            ] {
+                ensure!(stdout.contains(expected), "{stdout}");
+            }
             for directory in [&temporary, &home] {
                 let left: Vec<_> = fs::read_dir(directory)?.collect();
                 ensure!(left.is_empty(), "left behind: {left:?}");
