@@ -90,10 +90,15 @@ const PASSED_IN: [&str; 2] = ["use tokio::time::Instant;", "use std::fs::File;"]
 
 #[test]
 fn plain_cargo_test_selects_every_crate_of_the_product() -> Result<()> {
-    let mut members = listed_crates("members")?;
-    members.retain(|member| !member.starts_with("e2e"));
-    let selected = listed_crates("default-members")?;
-    ensure!(members == selected, "{selected:?} are not {members:?}");
+    let root = root_manifest()?;
+    let selected: Vec<String> = root["workspace"]["default-members"].clone().try_into()?;
+    for member in product_crates()? {
+        let glob = Path::new(&member).with_file_name("*");
+        let is_selected = selected
+            .iter()
+            .any(|it| *it == member || glob == Path::new(it));
+        ensure!(is_selected, "{member} is missing from default-members");
+    }
     Ok(())
 }
 
@@ -101,7 +106,7 @@ fn plain_cargo_test_selects_every_crate_of_the_product() -> Result<()> {
 fn the_pull_path_depends_on_no_extra() -> Result<()> {
     let is_extra = |member: &String| member.starts_with("mirror/extras/");
     ensure!(dependencies("mirror")?.iter().any(is_extra));
-    for member in listed_crates("members")? {
+    for member in product_crates()? {
         if member.starts_with("mirror/") && !is_extra(&member) {
             let used = dependencies(&member)?;
             ensure!(!used.iter().any(is_extra), "{member} uses {used:?}");
@@ -121,7 +126,7 @@ fn front_ends_reach_content_only_through_the_service() -> Result<()> {
         }
     }
     // A descriptor is the permission to read, so only the two services make one.
-    for (path, text) in sources(&listed_crates("default-members")?)? {
+    for (path, text) in sources(&product_crates()?)? {
         let is_service = path.starts_with("mirror/content")
             || module_of(&path).starts_with("mirror/extras/files/src/service");
         let makes_one = text.contains("Descriptor::public(") || text.contains(".into_private()");
@@ -136,7 +141,7 @@ fn front_ends_reach_content_only_through_the_service() -> Result<()> {
 
 #[test]
 fn every_outside_library_has_its_owner() -> Result<()> {
-    let sources = sources(&listed_crates("default-members")?)?;
+    let sources = sources(&product_crates()?)?;
     for (library, owners) in OWNERS {
         let mut used = false;
         for (path, text) in &sources {
@@ -158,7 +163,7 @@ fn every_outside_library_has_its_owner() -> Result<()> {
 
 #[test]
 fn pure_modules_have_no_io_and_no_clock() -> Result<()> {
-    let sources = sources(&listed_crates("default-members")?)?;
+    let sources = sources(&product_crates()?)?;
     let pure = sources.iter().filter(|(_, text)| says_pure(text));
     let pure: Vec<_> = pure.map(|(path, _)| module_of(path)).collect();
     ensure!(pure.len() > 40, "only {pure:?} were found");
@@ -206,15 +211,25 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
-/// A list of crates in the workspace's manifest.
-fn listed_crates(list: &str) -> Result<Vec<String>> {
-    let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
-    Ok(root["workspace"][list].clone().try_into()?)
+fn root_manifest() -> Result<toml::Table> {
+    Ok(read(&machine::workspace().join("Cargo.toml"))?.parse()?)
+}
+
+/// The folders of the binary's crate, and of all that it is built from.
+fn product_crates() -> Result<Vec<String>> {
+    let (mut found, mut unread) = (Vec::new(), vec!["cli".to_owned()]);
+    while let Some(member) = unread.pop() {
+        if !found.contains(&member) {
+            unread.extend(dependencies(&member)?);
+            found.push(member);
+        }
+    }
+    Ok(found)
 }
 
 /// The folders of the crates in this workspace that a member's manifest names, except for its tests.
 fn dependencies(member: &str) -> Result<Vec<String>> {
-    let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
+    let root = root_manifest()?;
     let own: toml::Table = read(&machine::workspace().join(member).join("Cargo.toml"))?.parse()?;
     let names = own["dependencies"].as_table().context("no dependencies")?;
     let folders = names.keys().filter_map(|name| {
