@@ -48,6 +48,8 @@ def darner(*command: str, **options) -> str:
 @functools.cache
 def create_team() -> None:
     """Creates a namespace as strict as a tenant's. Only it has the password of the private registry."""
+    # An earlier scene may have left it, with its workloads.
+    run("kubectl", "delete", "namespace", "team", "--ignore-not-found")
     run("kubectl", "create", "namespace", "team")
     run("kubectl", "label", "namespace", "team", "pod-security.kubernetes.io/enforce=restricted")
     login = [f"--docker-server={PRIVATE}", f"--docker-username={USER}", f"--docker-password={PASSWORD}"]
