@@ -2,7 +2,7 @@
 //! credentials, with upstream down, and with the mirror down, hanging or killed during the pull. No client may ever get
 //! a wrong image.
 //!
-//! docs/how-to/runtimes.md sums up the result. `./test all` adds the newer releases, and also kills the mirror under
+//! docs/reference/tested.md lists the versions. `./test all` adds the newer releases, and also kills the mirror under
 //! clients that take over a minute to recover.
 //!
 //! What clients can rely on, by the end of that page, is checked here and by these tests:
