@@ -10,6 +10,7 @@ use crate::service::{ROLES, has_unit};
 
 pub(crate) const UNIT: &str = "/etc/systemd/system/darner-fast-unpack.service";
 pub(crate) const DROP_IN: &str = "50-fast-unpack.conf";
+const DOCKER_FLAG: &str = " --docker";
 
 const UNIT_TEXT: &str = "\
 [Unit]
@@ -38,13 +39,18 @@ RestrictAddressFamilies=AF_UNIX
 SystemCallArchitectures=native
 ";
 
+/// Whether an earlier run has named Docker.
+pub(crate) fn is_on_for_docker(host: &HostRoot) -> bool {
+    host.text(UNIT).is_some_and(|it| it.contains(DOCKER_FLAG))
+}
+
 pub(crate) fn files(
     host: &HostRoot,
     for_docker: bool,
     report: &mut SetupReport,
 ) -> Vec<TargetFile> {
     let (command, mut unit) = ("darner fast-unpack", UNIT_TEXT.to_owned());
-    let flag = if for_docker { " --docker" } else { "" };
+    let flag = if for_docker { DOCKER_FLAG } else { "" };
     if for_docker {
         unit = unit.replace(command, &format!("{command}{flag}"));
         if let Some(obstacle) = docker::unpacking_obstacle(host) {

@@ -173,6 +173,7 @@ pub(crate) fn plan_setup(
     report: &mut SetupReport,
 ) -> Result<FilePlan, SetupError> {
     let mut plan = FilePlan::default();
+    let mut has_docker = fast_unpack::is_on_for_docker(view.host);
     for runtime in runtimes {
         let found = match runtime.find(view, options) {
             Ok(Some(found)) => found,
@@ -194,12 +195,7 @@ pub(crate) fn plan_setup(
             Ok(planned) => {
                 plan.extend(planned);
                 report.found(found);
-                if *runtime == RuntimeFamily::Docker
-                    && options.fast_unpack
-                    && !options.fast_unpack_for_docker
-                {
-                    report.warn("--fast-unpack is off for Docker unless you name it, as in `darner setup docker --fast-unpack`".to_owned());
-                }
+                has_docker |= *runtime == RuntimeFamily::Docker;
             }
             Err(faults) => report.refused(*runtime, &faults),
         }
@@ -212,6 +208,9 @@ pub(crate) fn plan_setup(
         files.extend(service::drop_ins(view.host));
     }
     if options.fast_unpack {
+        if has_docker && !options.fast_unpack_for_docker {
+            report.warn("--fast-unpack is off for Docker unless you name it, as in `darner setup all docker --fast-unpack`".to_owned());
+        }
         files.extend(fast_unpack::files(
             view.host,
             options.fast_unpack_for_docker,

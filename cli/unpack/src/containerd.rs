@@ -214,9 +214,9 @@ impl ContainerdClient {
             )
             .await;
         let status: Option<RuntimeStatus> = unless(Code::Unimplemented, status)?;
-        status
-            .and_then(|mut it| it.info.remove("config"))
-            .context("containerd's CRI plugin is not running")
+        status.and_then(|mut it| it.info.remove("config")).context(
+            "containerd's CRI plugin is not running, which only Kubernetes and crictl need",
+        )
     }
 
     /// The directory of the CRI's default snapshotter.

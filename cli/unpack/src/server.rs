@@ -179,8 +179,13 @@ impl UnpackServer {
             if let Some(pull) = node.containerd.join_pull(&reference).await? {
                 return Ok((node, pull, board));
             }
+            let docker = if self.options.docker {
+                ""
+            } else {
+                ", and fast unpacking is off for Docker"
+            };
             let error = anyhow!(
-                "containerd is not pulling this image into the namespace {}",
+                "containerd is not pulling this image into the namespace {}{docker}",
                 client.namespace()
             );
             errors.push(error.classify(UnpackObstacle::OtherClient));
