@@ -142,10 +142,11 @@ impl PendingEvent {
         let has_reported = age >= REPORT_TIME && mirror.is_some_and(|it| it.ready_ms.is_some());
         if !candidates.is_empty() && age >= REPORT_TIME {
             EventVerdict::Ignore
-        } else if mirror.is_some_and(|it| is_early(pull, it))
+        } else if let Some(mirror) = mirror
+            && is_early(pull, mirror)
             && (has_reported || age >= MAX_QUEUE_TIME)
         {
-            EventVerdict::Store(Box::new(new_wait(pull, early_record(pull))))
+            EventVerdict::Store(Box::new(new_wait(pull, early_record(pull, mirror))))
         } else {
             EventVerdict::Retry
         }
@@ -176,17 +177,11 @@ fn is_early(pull: &KubeletPull, mirror: MirrorStart) -> bool {
         && mirror.ready_ms.is_none_or(|ms| started_ms < ms + SECOND_MS)
 }
 
-/// Its id follows from the event, so that a repeated event and a second manager add no second record.
-fn early_record(pull: &KubeletPull) -> PullRecord {
-    let KubeletPull {
-        node,
-        namespace,
-        pod,
-        image,
-        ended_ms,
-        ..
-    } = pull;
-    let hash = Digest::sha256(format!("{node} {namespace} {pod} {image} {ended_ms}").as_bytes());
+/// A node downloads an image once for all its pods. So further pods, a repeated event and a second manager get the same id,
+/// and add no second record.
+fn early_record(pull: &KubeletPull, mirror: MirrorStart) -> PullRecord {
+    let KubeletPull { node, image, .. } = pull;
+    let hash = Digest::sha256(format!("{node} {image} {}", mirror.created_ms).as_bytes());
     let (tag, digest) = match &image.reference {
         Reference::Tag(tag) => (Some(tag.clone()), None),
         Reference::Digest(digest) => (None, Some(*digest)),

@@ -222,7 +222,22 @@ fn a_pull_is_early_only_while_the_mirror_starts_and_has_no_record() {
         ready_ms: None,
     });
     assert_eq!(verdict(pending, 60), EventVerdict::Retry);
-    assert_eq!(stored(verdict(pending, 120)), early);
+    assert_eq!(stored(verdict(pending, 120)).sample, early.sample);
+}
+
+#[test]
+fn the_pods_of_one_image_share_an_early_pull() {
+    let id = |pod: &str, ended_ms, mirror| {
+        let pull = KubeletPull {
+            pod: pod.to_owned(),
+            ..pull(ended_ms)
+        };
+        stored(judge(pull, &[], mirror, 20)).record.id
+    };
+    let first = id("app-1", END_MS, starting(END_MS));
+    assert_eq!(id("app-2", END_MS + 1000, starting(END_MS)), first);
+    let next_start = END_MS + 60_000;
+    assert_ne!(id("app-1", next_start, starting(next_start)), first);
 }
 
 #[test]
@@ -281,7 +296,10 @@ async fn waits_count_once_and_viewers_get_no_names() {
         let mut forged = real.clone();
         forged.sample.wait.ready_ms *= 100;
         let early = (0..150).map(|number| {
-            let (image, pod) = ("quay.io/a:1".parse().unwrap(), format!("app-{number}"));
+            let (image, pod) = (
+                format!("quay.io/a:{number}").parse().unwrap(),
+                format!("app-{number}"),
+            );
             stored(judge(
                 KubeletPull {
                     image,
