@@ -1,5 +1,7 @@
 //! `darner pulls`: recent pulls, why one was slow, and which bypassed the mirror.
 
+use std::io::{self, IsTerminal as _};
+
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use darner_api::pulls::query::{PullOrder, PullQuery};
@@ -47,13 +49,12 @@ const PULLS: ApiCollection<PullView> = ApiCollection {
     },
 };
 
-/// For pulls of which some have a kubelet's event.
-const PULLS_OF_PODS: ApiTable<PullView> = CliTable {
+/// Without the kubelets' events, their columns are empty and so left out.
+const PULLS_IN_TERMINAL: ApiTable<PullView> = CliTable {
     id: PULLS.table.id,
     columns: &[
         column("ID", Keep, |it| it.record.id.to_string()),
         column("IMAGE", Shorten, name_cell),
-        column("NODE", Omit, |it| it.node.clone()),
         column("OUTCOME", Keep, |it| it.text("/outcome")),
         column("READY IN", Keep, |it| {
             cells::milliseconds(it.pod_wait.as_ref().map(|it| it.ready_ms))
@@ -66,6 +67,7 @@ const PULLS_OF_PODS: ApiTable<PullView> = CliTable {
             cells::milliseconds(it.pod_wait.as_ref().and_then(|it| it.after_download_ms))
         }),
         column("WAITED FOR", Omit, |it| it.text("/waited_for")),
+        column("NODE", Omit, |it| it.node.clone()),
         column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
         column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
         column("MOST FROM", Omit, source_cell),
@@ -254,16 +256,12 @@ impl PullsCommand {
                 };
                 let (pulls, has_more) = source.pulls(&query).await?;
                 // Scripts may rely on the columns of a pipe.
-                let has_pods = std::io::IsTerminal::is_terminal(&std::io::stdout())
-                    && pulls.iter().any(|it| it.pod_wait.is_some());
-                output.list(
-                    if has_pods {
-                        &PULLS_OF_PODS
-                    } else {
-                        &PULLS.table
-                    },
-                    pulls,
-                );
+                let table = if io::stdout().is_terminal() {
+                    &PULLS_IN_TERMINAL
+                } else {
+                    &PULLS.table
+                };
+                output.list(table, pulls);
                 crate::grammar::note_if_filter_is_verb("pulls", query.name.as_deref());
                 if has_more {
                     say(format_args!(

@@ -225,7 +225,7 @@ fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
         (next_page_link(&format!("/images/{}", image.digest), holders.next.as_deref()))
         (table(
             "Layers, lowest first",
-            [ConsoleColumn::Text("Number"), ConsoleColumn::Text("Digest"), ConsoleColumn::Number("Size"), ConsoleColumn::Number("On nodes")],
+            [ConsoleColumn::Text("Number"), ConsoleColumn::Text("Digest"), ConsoleColumn::Number("Size"), ConsoleColumn::Number("Copies")],
             image.blobs.iter().enumerate().map(|(at, blob)| {
                 [
                     html! { (at) @if blob.config { " (configuration)" } },

@@ -217,8 +217,11 @@ impl RolloutTarget {
         let figures = WaitFigures::of(rollout.items.iter().filter_map(|it| it.pod_wait.as_ref()));
         if let Some((median, longest)) = figures.median_ms.zip(figures.longest_ms) {
             let (median, longest) = (duration_text(median), duration_text(longest));
-            rollout.summary +=
-                &format!("; pods waited a median of {median}, and at most {longest}");
+            // A pull by tag that has bypassed its mirror has no digest, so some nodes may have no time.
+            let nodes = count_text(figures.pulls, "node");
+            rollout.summary += &format!(
+                "; on {nodes}, the first pods waited a median of {median}, and at most {longest}"
+            );
         }
     }
 
