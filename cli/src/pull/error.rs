@@ -16,6 +16,14 @@ const UNREACHABLE: u8 = 4;
 /// Exit status: the mirror or the registry denied access.
 const DENIED: u8 = 5;
 
+fn start_advice() -> &'static str {
+    if darner_service::kubernetes::is_in_pod() {
+        "check whether this node's mirror pod is Pending or has failed"
+    } else {
+        "start one with `darner up`"
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PullError {
     /// TLS cannot be set up on this machine.
@@ -23,7 +31,8 @@ pub(crate) enum PullError {
     Client(#[source] reqwest::Error),
     /// The connection to the mirror failed.
     #[error(
-        "the mirror at {via} cannot be reached; start one with `darner up`, or name another with --via"
+        "the mirror at {via} cannot be reached; {}, or name another with --via",
+        start_advice()
     )]
     Unreachable {
         /// Its address, without secrets.

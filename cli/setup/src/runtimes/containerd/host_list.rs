@@ -61,7 +61,7 @@ pub(crate) enum Obstacle {
     )]
     Empty,
     #[error(
-        "adoption needs an [[upstream]] whose `mirrors` and `url` are the hosts of its hosts.toml: {0}"
+        "adoption (the chart's mirror.containerd.adopt) needs an [[upstream]] (the chart's upstreams) whose `mirrors` and `url` are the hosts of its hosts.toml: {0}"
     )]
     OtherHosts(String),
     #[error(
