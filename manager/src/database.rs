@@ -370,11 +370,13 @@ impl WriteTransaction {
     ///
     /// # Errors
     /// The commit failed; as far as we know nothing was written.
-    pub async fn commit(self, database: &ManagerDatabase) -> Result<(), DatabaseError> {
-        let committed = self.transaction.commit().await;
-        committed.map_err(|error| database.failed(error))?;
-        self.audited.iter().for_each(PendingAuditLine::log);
-        Ok(())
+    pub fn commit(self, database: &ManagerDatabase) -> BoxFuture<'_, Result<(), DatabaseError>> {
+        Box::pin(async move {
+            let committed = self.transaction.commit().await;
+            committed.map_err(|error| database.failed(error))?;
+            self.audited.iter().for_each(PendingAuditLine::log);
+            Ok(())
+        })
     }
 }
 
@@ -392,19 +394,24 @@ impl std::ops::DerefMut for WriteTransaction {
     }
 }
 
-async fn open(location: &DatabaseLocation, generation: u64) -> Result<OpenDatabase, DatabaseError> {
-    sqlx::any::install_default_drivers();
-    let (pool, file) = match location {
-        DatabaseLocation::File(path) => {
-            let (pool, file) = sqlite::open(path).await?;
-            (pool, Some(file))
-        }
-        DatabaseLocation::Postgres(url) => (postgres::open(url).await?, None),
-    };
-    Ok(OpenDatabase {
-        pool,
-        file,
-        generation,
+fn open(
+    location: &DatabaseLocation,
+    generation: u64,
+) -> BoxFuture<'_, Result<OpenDatabase, DatabaseError>> {
+    Box::pin(async move {
+        sqlx::any::install_default_drivers();
+        let (pool, file) = match location {
+            DatabaseLocation::File(path) => {
+                let (pool, file) = sqlite::open(path).await?;
+                (pool, Some(file))
+            }
+            DatabaseLocation::Postgres(url) => (postgres::open(url).await?, None),
+        };
+        Ok(OpenDatabase {
+            pool,
+            file,
+            generation,
+        })
     })
 }
 

@@ -17,6 +17,7 @@ use darner_service::own_address::ColocatedRoles;
 use darner_service::secret::Secret;
 use darner_service::settings::{self, Settings};
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::listener::ApiListener;
@@ -131,110 +132,121 @@ impl ManagerInstance {
     ///
     /// # Errors
     /// Why it cannot start, and which setting to change.
-    pub async fn bind(
-        settings: &Settings,
-        metrics: &MetricsRegistry,
-        health: &ProcessHealth,
-        identity: &IdentityMetrics,
-        shutdown: &ProcessShutdown,
-    ) -> Result<Self, ManagerStartError> {
-        let part = health.part("manager");
-        let identity_metrics = identity;
-        let pull_metrics = PullReportMetrics::new(metrics);
-        let (registry, metrics) = (metrics, ManagerMetrics::new(metrics));
-        let manager = &settings.manager;
-        let (rpc, api) = listen(manager).await?;
-        let location = DatabaseLocation::of(settings);
-        let shared = location.is_shared();
-        let database = ManagerDatabase::open(location, metrics.database_errors.clone())
-            .await
-            .map_err(ManagerStartError::Database)?;
-        let (stored_members, stored) = StoredMembers::read(&database)
-            .await
-            .map_err(ManagerStartError::Database)?;
-        let members = Members::new(stored, shared, Timing::default(), metrics.clone());
-        departures::load(&database, &members)
-            .await
-            .map_err(ManagerStartError::Database)?;
-        let (identity, authority) =
-            open_identity(&database, settings, identity_metrics, shutdown).await?;
-        if let Some(authority) = &authority {
-            members.trust(
-                authority
-                    .trust()
-                    .await
-                    .map_err(ManagerStartError::Authority)?,
+    pub fn bind<'a>(
+        settings: &'a Settings,
+        metrics: &'a MetricsRegistry,
+        health: &'a ProcessHealth,
+        identity: &'a IdentityMetrics,
+        shutdown: &'a ProcessShutdown,
+    ) -> BoxFuture<'a, Result<Self, ManagerStartError>> {
+        Box::pin(async move {
+            let part = health.part("manager");
+            let identity_metrics = identity;
+            let pull_metrics = PullReportMetrics::new(metrics);
+            let (registry, metrics) = (metrics, ManagerMetrics::new(metrics));
+            let manager = &settings.manager;
+            let (rpc, api) = listen(manager).await?;
+            let location = DatabaseLocation::of(settings);
+            let shared = location.is_shared();
+            let database = ManagerDatabase::open(location, metrics.database_errors.clone())
+                .await
+                .map_err(ManagerStartError::Database)?;
+            let (stored_members, stored) = StoredMembers::read(&database)
+                .await
+                .map_err(ManagerStartError::Database)?;
+            let members = Members::new(stored, shared, Timing::default(), metrics.clone());
+            departures::load(&database, &members)
+                .await
+                .map_err(ManagerStartError::Database)?;
+            let (identity, authority) =
+                open_identity(&database, settings, identity_metrics, shutdown).await?;
+            if let Some(authority) = &authority {
+                members.trust(
+                    authority
+                        .trust()
+                        .await
+                        .map_err(ManagerStartError::Authority)?,
+                );
+            }
+            let passwords = PasswordHasher::new().map_err(ManagerStartError::PasswordHasher)?;
+            if let Some(password) = &manager.admin_password {
+                create_first_admin(&database, &passwords, password).await?;
+            }
+            let invited = credentials::invite(&database).await;
+            let invitation = invited.map_err(ManagerStartError::Database)?;
+            let seal = seal(manager)?;
+            let clusters = Clusters::new(database.clone(), members.clone(), seal.clone());
+            clusters
+                .reload()
+                .await
+                .map_err(ManagerStartError::Clusters)?;
+            let jobs = Jobs::new(database.clone(), members.clone());
+            let oidc = settings.oidc.clone();
+            let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
+            let (counters, images) = (
+                NodeCounterTracker::new(members.keys()),
+                ImageCatalogHandle::default(),
             );
-        }
-        let passwords = PasswordHasher::new().map_err(ManagerStartError::PasswordHasher)?;
-        if let Some(password) = &manager.admin_password {
-            create_first_admin(&database, &passwords, password).await?;
-        }
-        let invited = credentials::invite(&database).await;
-        let invitation = invited.map_err(ManagerStartError::Database)?;
-        let seal = seal(manager)?;
-        let clusters = Clusters::new(database.clone(), members.clone(), seal.clone());
-        clusters
-            .reload()
-            .await
-            .map_err(ManagerStartError::Clusters)?;
-        let jobs = Jobs::new(database.clone(), members.clone());
-        let oidc = settings.oidc.clone();
-        let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
-        let (counters, images) = (
-            NodeCounterTracker::new(members.keys()),
-            ImageCatalogHandle::default(),
-        );
-        let removals = Removals::new(database.clone(), members.clone());
-        let configured = ConfiguredPins::new(&settings.pins).map_err(ManagerStartError::Pins)?;
-        let pins = Pins::new(database.clone(), jobs.clone(), configured);
-        pins.reload().await.map_err(ManagerStartError::Database)?;
-        let parts = ApiParts {
-            pins,
-            members: members.clone(),
-            clusters,
-            jobs: jobs.clone(),
-            hooks: Hooks::new(database.clone(), jobs.clone(), seal),
-            counters: counters.clone(),
-            images: images.clone(),
-            removals: removals.clone(),
-            swarms: SwarmsCache::new(members.clone(), identity.clone()),
-            authority: authority.clone(),
-            database: database.clone(),
-            passwords,
-            oidc: oidc.transpose().map_err(ManagerStartError::Oidc)?,
-        };
-        let mut served = Api::new(parts, shutdown.clone());
-        served.join_address = JoinAddress::new(manager, rpc.address());
-        served.is_temporary =
-            manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
-        served.mirror_image = settings.kubernetes.mirror_image.clone();
-        let waits = PodWaitWriter::new(database.clone(), pull_metrics.clone());
-        served.mirror_pods = kubernetes::observe(settings, waits, shutdown);
-        let served = Arc::new(served);
-        operations::health::metrics::export(&served, registry);
-        let tls = tls(manager)?;
-        kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
-        Ok(Self {
-            history_file: HistoryFile::restore(&settings.data_dir, &counters, crate::time::now()),
-            served,
-            invitation,
-            tls,
-            members,
-            identity,
-            authority,
-            jobs,
-            counters,
-            images,
-            removals,
-            pulls_writer: PullReportWriter::new(database.clone(), pull_metrics),
-            members_writer: MembersWriter::new(database, stored_members, health.part("database")),
-            colocated: ColocatedRoles::default(),
-            rpc,
-            api,
-            metrics,
-            part,
-            shutdown: shutdown.clone(),
+            let removals = Removals::new(database.clone(), members.clone());
+            let configured =
+                ConfiguredPins::new(&settings.pins).map_err(ManagerStartError::Pins)?;
+            let pins = Pins::new(database.clone(), jobs.clone(), configured);
+            pins.reload().await.map_err(ManagerStartError::Database)?;
+            let parts = ApiParts {
+                pins,
+                members: members.clone(),
+                clusters,
+                jobs: jobs.clone(),
+                hooks: Hooks::new(database.clone(), jobs.clone(), seal),
+                counters: counters.clone(),
+                images: images.clone(),
+                removals: removals.clone(),
+                swarms: SwarmsCache::new(members.clone(), identity.clone()),
+                authority: authority.clone(),
+                database: database.clone(),
+                passwords,
+                oidc: oidc.transpose().map_err(ManagerStartError::Oidc)?,
+            };
+            let mut served = Api::new(parts, shutdown.clone());
+            served.join_address = JoinAddress::new(manager, rpc.address());
+            served.is_temporary =
+                manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
+            served.mirror_image = settings.kubernetes.mirror_image.clone();
+            let waits = PodWaitWriter::new(database.clone(), pull_metrics.clone());
+            served.mirror_pods = kubernetes::observe(settings, waits, shutdown);
+            let served = Arc::new(served);
+            operations::health::metrics::export(&served, registry);
+            let tls = tls(manager)?;
+            kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
+            Ok(Self {
+                history_file: HistoryFile::restore(
+                    &settings.data_dir,
+                    &counters,
+                    crate::time::now(),
+                ),
+                served,
+                invitation,
+                tls,
+                members,
+                identity,
+                authority,
+                jobs,
+                counters,
+                images,
+                removals,
+                pulls_writer: PullReportWriter::new(database.clone(), pull_metrics),
+                members_writer: MembersWriter::new(
+                    database,
+                    stored_members,
+                    health.part("database"),
+                ),
+                colocated: ColocatedRoles::default(),
+                rpc,
+                api,
+                metrics,
+                part,
+                shutdown: shutdown.clone(),
+            })
         })
     }
 

@@ -48,7 +48,7 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service_kubernetes::NodeCordon;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::mpsc;
 
 use crate::control::figures;
@@ -193,180 +193,182 @@ pub enum MirrorStartError {
 
 impl MirrorServer {
     /// Opens the store, binds all listeners and starts to connect to the schedulers.
-    pub async fn bind(
+    pub fn bind<'a>(
         process: MirrorProcess,
-        settings: &Settings,
-        metrics: &MetricsRegistry,
-        health: &ProcessHealth,
+        settings: &'a Settings,
+        metrics: &'a MetricsRegistry,
+        health: &'a ProcessHealth,
         identity: ProcessIdentity,
-        shutdown: &ProcessShutdown,
-    ) -> Result<Self, MirrorStartError> {
-        let part = health.part("mirror");
-        let (store, known_imports) = open_store(settings, metrics).await?;
-        let bandwidth = Bandwidth::new(&settings.limits, metrics);
-        let upstreams =
-            upstreams(settings, process.authorities, metrics, shutdown)?.limited(bandwidth.clone());
-        let signer = signer(settings)?;
-        let (socket, pieces_address) = peers::bind(settings).await?;
-        let me = host(settings, pieces_address, &signer)?;
-        let directory = directory(settings, &me, &identity, shutdown).await?;
-        let pieces_metrics = PiecesMetrics::new(metrics);
-        let offers = PrivateOffers::default();
-        let outage = OutageCover::new(&settings.registry, metrics);
-        let checked = outage.clone();
-        health.add_check("assume_down", move || checked.problem());
-        let held = inventory(
-            &store,
-            &offers,
-            &known_imports,
-            &outage,
-            &me,
-            pieces_metrics.clone(),
-        );
-        let gossip = gossip(settings, &me, &identity, metrics, shutdown);
-        let schedulers = schedulers(&directory, gossip.as_ref());
-        let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
-        let (swarm, leases) = SwarmHandle::start(me, schedulers, held, &identity, shutdown);
-        let peers = Peers::new(&settings.node.id, &identity, shutdown)?;
-        let relay = relay::client(settings, health, metrics, shutdown);
-        let site = relay.clone().map(|client| SiteRelay {
-            client,
-            bases: SiteBases::new(&store, &known_imports, &upstreams, &swarm, &peers),
-            swarm: swarm.clone(),
-            shutdown: shutdown.clone(),
-        });
-        let pulls = PullRecorder::new(metrics);
-        let parts = DownloadDependencies {
-            store: store.clone(),
-            kind: StoreKind::Public,
-            upstreams: upstreams.clone(),
-            source: site.map(|site| Arc::new(site) as _),
-            swarm: swarm.clone(),
-            peers: peers.clone(),
-            buffers: Buffers::new(metrics),
-            intake: Default::default(),
-            parted: Default::default(),
-            bandwidth,
-            activity: Default::default(),
-            signer: signer.clone(),
-            metrics: DownloadMetrics::new(metrics),
-            observer: Arc::new(pulls.clone()),
-            shutdown: shutdown.clone(),
-        };
-        report_state(health, metrics, &store, &directory, &gossip, &swarm);
-        health.add_check("cpu", pulls.watch_cpu());
-        health.add_check("upstreams", parts.upstreams.watch_connections());
-        health.add_check("registry_storage", parts.upstreams.watch_downloads());
-        if settings.manager.address.is_none() {
-            health.add_check("registry_reads", parts.upstreams.watch_reads());
-        }
-        PortCheck::start(&swarm, &peers, health, shutdown);
-        let private = private::open(settings, &identity, &parts, offers, metrics).await?;
-        let downloads = Downloads::new(parts.clone());
-        let spreader = ImportSpreader {
-            known: known_imports.clone(),
-            copies: Default::default(),
-            manager: directory.imports().cloned(),
-            gossip,
-            swarm: swarm.clone(),
-            peers: peers.clone(),
-        };
-        let imports = ImportReplicator::new(
-            spreader,
-            &downloads,
-            NodeCordon::of(settings),
-            health,
-            metrics,
-        );
-        let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
-        let blocked = rules.blocked().clone();
-        let import_service = ImportService::new(known_imports.clone(), &parts, blocked.clone());
-        let content = ContentService::new(
-            resolver.clone(),
-            downloads.clone(),
-            private.clone(),
-            blocked.clone(),
-            Arc::new(import_service.clone()),
-            outage.clone(),
-            metrics,
-        );
-        directory.pulls().take_from(pulls.clone());
-        let node = NodeServices {
-            files: FileService::new(&downloads, private.as_ref(), blocked.clone()),
-            scanner: StoreScanner::new(
+        shutdown: &'a ProcessShutdown,
+    ) -> BoxFuture<'a, Result<Self, MirrorStartError>> {
+        Box::pin(async move {
+            let part = health.part("mirror");
+            let (store, known_imports) = open_store(settings, metrics).await?;
+            let bandwidth = Bandwidth::new(&settings.limits, metrics);
+            let upstreams = upstreams(settings, process.authorities, metrics, shutdown)?
+                .limited(bandwidth.clone());
+            let signer = signer(settings)?;
+            let (socket, pieces_address) = peers::bind(settings).await?;
+            let me = host(settings, pieces_address, &signer)?;
+            let directory = directory(settings, &me, &identity, shutdown).await?;
+            let pieces_metrics = PiecesMetrics::new(metrics);
+            let offers = PrivateOffers::default();
+            let outage = OutageCover::new(&settings.registry, metrics);
+            let checked = outage.clone();
+            health.add_check("assume_down", move || checked.problem());
+            let held = inventory(
                 &store,
-                private.as_ref().map(PrivateContent::store),
+                &offers,
                 &known_imports,
-                &pulls,
-            ),
-            content,
-            resolver,
-            downloads,
-            private,
-            blocked,
-            import_service,
-            imports,
-            relay,
-            pulls,
-            health: health.clone(),
-            metrics: metrics.clone(),
-        };
-        let repair = Repair::new(&store, node.private_store(), &node.content, metrics);
-        let (mut listeners, runtime_requests) =
-            clients::bind(process.command, settings, &node).await?;
-        let server = peers::server(settings, identity, &node, pieces_metrics);
-        listeners.insert(
-            1,
-            HttpListener {
-                socket,
-                address: pieces_address,
-                server,
-            },
-        );
-        listeners.extend(relay::bind(settings, &node, &directory).await?);
-        Ok(Self {
-            listeners,
-            runtime_requests,
-            leases,
-            orders: directory.orders().clone(),
-            remover: Remover::new(
-                store.clone(),
-                node.private_store().cloned(),
-                directory.orders().clone(),
-            ),
-            held_images_reporter: HeldImagesReporter::new(
-                node.scanner,
-                node.content.clone(),
-                &directory,
-            ),
-            runtime: runtime(
-                settings,
+                &outage,
+                &me,
+                pieces_metrics.clone(),
+            );
+            let gossip = gossip(settings, &me, &identity, metrics, shutdown);
+            let schedulers = schedulers(&directory, gossip.as_ref());
+            let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
+            let (swarm, leases) = SwarmHandle::start(me, schedulers, held, &identity, shutdown);
+            let peers = Peers::new(&settings.node.id, &identity, shutdown)?;
+            let relay = relay::client(settings, health, metrics, shutdown);
+            let site = relay.clone().map(|client| SiteRelay {
+                client,
+                bases: SiteBases::new(&store, &known_imports, &upstreams, &swarm, &peers),
+                swarm: swarm.clone(),
+                shutdown: shutdown.clone(),
+            });
+            let pulls = PullRecorder::new(metrics);
+            let parts = DownloadDependencies {
+                store: store.clone(),
+                kind: StoreKind::Public,
+                upstreams: upstreams.clone(),
+                source: site.map(|site| Arc::new(site) as _),
+                swarm: swarm.clone(),
+                peers: peers.clone(),
+                buffers: Buffers::new(metrics),
+                intake: Default::default(),
+                parted: Default::default(),
+                bandwidth,
+                activity: Default::default(),
+                signer: signer.clone(),
+                metrics: DownloadMetrics::new(metrics),
+                observer: Arc::new(pulls.clone()),
+                shutdown: shutdown.clone(),
+            };
+            report_state(health, metrics, &store, &directory, &gossip, &swarm);
+            health.add_check("cpu", pulls.watch_cpu());
+            health.add_check("upstreams", parts.upstreams.watch_connections());
+            health.add_check("registry_storage", parts.upstreams.watch_downloads());
+            if settings.manager.address.is_none() {
+                health.add_check("registry_reads", parts.upstreams.watch_reads());
+            }
+            PortCheck::start(&swarm, &peers, health, shutdown);
+            let private = private::open(settings, &identity, &parts, offers, metrics).await?;
+            let downloads = Downloads::new(parts.clone());
+            let spreader = ImportSpreader {
+                known: known_imports.clone(),
+                copies: Default::default(),
+                manager: directory.imports().cloned(),
+                gossip,
+                swarm: swarm.clone(),
+                peers: peers.clone(),
+            };
+            let imports = ImportReplicator::new(
+                spreader,
+                &downloads,
+                NodeCordon::of(settings),
                 health,
-                &store,
-                node.private.as_ref(),
-                node.resolver,
-                &node.content,
-            ),
-            content: node.content.clone(),
-            outage,
-            preheat: Preheater::new(
-                node.content,
-                node.files,
-                node.pulls.clone(),
-                upstreams,
-                settings.runtimes.unpacker.clone(),
-            ),
-            downloads: node.downloads,
-            pulls: node.pulls,
-            imports: node.imports,
-            private: node.private,
-            store,
-            swarm,
-            rules,
-            repair,
-            listening: ListenMetrics::new(metrics),
-            part,
-            shutdown: shutdown.clone(),
+                metrics,
+            );
+            let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
+            let blocked = rules.blocked().clone();
+            let import_service = ImportService::new(known_imports.clone(), &parts, blocked.clone());
+            let content = ContentService::new(
+                resolver.clone(),
+                downloads.clone(),
+                private.clone(),
+                blocked.clone(),
+                Arc::new(import_service.clone()),
+                outage.clone(),
+                metrics,
+            );
+            directory.pulls().take_from(pulls.clone());
+            let node = NodeServices {
+                files: FileService::new(&downloads, private.as_ref(), blocked.clone()),
+                scanner: StoreScanner::new(
+                    &store,
+                    private.as_ref().map(PrivateContent::store),
+                    &known_imports,
+                    &pulls,
+                ),
+                content,
+                resolver,
+                downloads,
+                private,
+                blocked,
+                import_service,
+                imports,
+                relay,
+                pulls,
+                health: health.clone(),
+                metrics: metrics.clone(),
+            };
+            let repair = Repair::new(&store, node.private_store(), &node.content, metrics);
+            let (mut listeners, runtime_requests) =
+                clients::bind(process.command, settings, &node).await?;
+            let server = peers::server(settings, identity, &node, pieces_metrics);
+            listeners.insert(
+                1,
+                HttpListener {
+                    socket,
+                    address: pieces_address,
+                    server,
+                },
+            );
+            listeners.extend(relay::bind(settings, &node, &directory).await?);
+            Ok(Self {
+                listeners,
+                runtime_requests,
+                leases,
+                orders: directory.orders().clone(),
+                remover: Remover::new(
+                    store.clone(),
+                    node.private_store().cloned(),
+                    directory.orders().clone(),
+                ),
+                held_images_reporter: HeldImagesReporter::new(
+                    node.scanner,
+                    node.content.clone(),
+                    &directory,
+                ),
+                runtime: runtime(
+                    settings,
+                    health,
+                    &store,
+                    node.private.as_ref(),
+                    node.resolver,
+                    &node.content,
+                ),
+                content: node.content.clone(),
+                outage,
+                preheat: Preheater::new(
+                    node.content,
+                    node.files,
+                    node.pulls.clone(),
+                    upstreams,
+                    settings.runtimes.unpacker.clone(),
+                ),
+                downloads: node.downloads,
+                pulls: node.pulls,
+                imports: node.imports,
+                private: node.private,
+                store,
+                swarm,
+                rules,
+                repair,
+                listening: ListenMetrics::new(metrics),
+                part,
+                shutdown: shutdown.clone(),
+            })
         })
     }
 

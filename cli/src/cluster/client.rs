@@ -10,6 +10,7 @@ use std::time::Duration;
 use darner_api::name::Name;
 use darner_api::page::List;
 use darner_service::telemetry::certificate_error;
+use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -212,26 +213,31 @@ impl ManagerApiClient {
     }
 
     /// The response, if it is a success.
-    pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
-        let response = request.send().await;
-        let response = response.map_err(|error| self.unreachable(error))?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response);
-        }
-        if status == StatusCode::UNAUTHORIZED && self.token.is_some() {
-            let detail = format!(
-                "the token has expired, was revoked, or is of another cluster; {}",
-                self.renewal
-            );
-            return Err(ClientError::Refused { status, detail });
-        }
-        let problem: Value = response.json().await.unwrap_or_default();
-        let detail = problem["detail"]
-            .as_str()
-            .unwrap_or("the manager refuses")
-            .to_owned();
-        Err(ClientError::Refused { status, detail })
+    pub(super) fn send(
+        &self,
+        request: RequestBuilder,
+    ) -> BoxFuture<'_, Result<Response, ClientError>> {
+        Box::pin(async move {
+            let response = request.send().await;
+            let response = response.map_err(|error| self.unreachable(error))?;
+            let status = response.status();
+            if status.is_success() {
+                return Ok(response);
+            }
+            if status == StatusCode::UNAUTHORIZED && self.token.is_some() {
+                let detail = format!(
+                    "the token has expired, was revoked, or is of another cluster; {}",
+                    self.renewal
+                );
+                return Err(ClientError::Refused { status, detail });
+            }
+            let problem: Value = response.json().await.unwrap_or_default();
+            let detail = problem["detail"]
+                .as_str()
+                .unwrap_or("the manager refuses")
+                .to_owned();
+            Err(ClientError::Refused { status, detail })
+        })
     }
 
     pub(super) async fn json<T: DeserializeOwned>(

@@ -8,6 +8,7 @@ use darner_mirror_upstream::settled_date;
 use darner_proto::digest::Digest;
 use darner_proto::link::next_target;
 use darner_service::config::HUB;
+use futures_util::future::BoxFuture;
 use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, COOKIE, HeaderMap, HeaderName, HeaderValue,
     IF_MODIFIED_SINCE, IF_RANGE, LINK, LOCATION, RANGE,
@@ -234,88 +235,90 @@ impl GetClient {
         }
     }
 
-    async fn send_request(
-        &self,
+    fn send_request<'a>(
+        &'a self,
         route: GetRoute,
-        target: &GetTarget,
-        part: GetConditions<'_>,
-    ) -> Result<GetResponse, GetError> {
-        let object = match target {
-            GetTarget::Object(url) => Some(self.objects.request(url).await?),
-            _ => None,
-        };
-        let unsigned = object.as_ref().and_then(|object| object.unsigned.clone());
-        if let Some(why) = unsigned.filter(|_| route == GetRoute::Mirror) {
-            return Err(GetError::CannotSign(why));
-        }
-        let signed = object
-            .as_ref()
-            .map(|object| GetTarget::Url(Box::new(object.url.clone())));
-        let (named, target) = (target, signed.as_ref().unwrap_or(target));
-        let (mut current, mut digest) = (target.clone(), None);
-        for _ in 0..=MAX_REDIRECTS {
-            let (request, server_name) = self.request(route, &current);
-            let mut request = request.header(ACCEPT_ENCODING, "identity");
-            if has_same_host(signed.as_ref().unwrap_or(&self.named), &current) {
-                request = request.headers(self.headers.clone());
-                if let Some(token) = object.as_ref().and_then(|one| one.bearer_token.as_ref()) {
-                    request = request.bearer_auth(token);
-                }
-            }
-            if let Some(since) = part.since {
-                request = request.header(IF_MODIFIED_SINCE, httpdate::fmt_http_date(since));
-            }
-            if let Some(range) = part.range() {
-                request = request.header(RANGE, range);
-            }
-            if let Some(validator) = part.resume.and_then(|resume| resume.if_range) {
-                request = request.header(IF_RANGE, validator);
-            }
-            let sent = match route {
-                GetRoute::Mirror => self.send_to_mirror(request).await,
-                GetRoute::Server => request.send().await,
+        target: &'a GetTarget,
+        part: GetConditions<'a>,
+    ) -> BoxFuture<'a, Result<GetResponse, GetError>> {
+        Box::pin(async move {
+            let object = match target {
+                GetTarget::Object(url) => Some(self.objects.request(url).await?),
+                _ => None,
             };
-            let response = sent.map_err(|source| GetError::Unreachable {
-                server_name: server_name.clone(),
-                source: source.without_url(),
-            })?;
-            self.has_responded[route as usize].store(true, Ordering::Relaxed);
-            let url = match (&current, route) {
-                (GetTarget::Digest(_), _) => None,
-                (_, GetRoute::Server) => Some(response.url().clone()),
-                (GetTarget::Url(url) | GetTarget::Object(url), GetRoute::Mirror) => {
-                    Some((**url).clone())
-                }
-            };
-            if let Some(url) = &url {
-                digest = digest.or_else(|| linked_digest(url, response.headers()));
-                // The mirror passes on redirects for files that it does not share.
-                if let Some(next) = redirected(url, route, &response) {
-                    current = GetTarget::Url(Box::new(next));
-                    continue;
-                }
+            let unsigned = object.as_ref().and_then(|object| object.unsigned.clone());
+            if let Some(why) = unsigned.filter(|_| route == GetRoute::Mirror) {
+                return Err(GetError::CannotSign(why));
             }
-            if !part.allow(response.status()) {
-                let refusal = RefusingResponse::read(response).await;
-                if let Some(object) = &object
-                    && self.objects.follow_region(&object.url, &refusal).await
+            let signed = object
+                .as_ref()
+                .map(|object| GetTarget::Url(Box::new(object.url.clone())));
+            let (named, target) = (target, signed.as_ref().unwrap_or(target));
+            let (mut current, mut digest) = (target.clone(), None);
+            for _ in 0..=MAX_REDIRECTS {
+                let (request, server_name) = self.request(route, &current);
+                let mut request = request.header(ACCEPT_ENCODING, "identity");
+                if has_same_host(signed.as_ref().unwrap_or(&self.named), &current) {
+                    request = request.headers(self.headers.clone());
+                    if let Some(token) = object.as_ref().and_then(|one| one.bearer_token.as_ref()) {
+                        request = request.bearer_auth(token);
+                    }
+                }
+                if let Some(since) = part.since {
+                    request = request.header(IF_MODIFIED_SINCE, httpdate::fmt_http_date(since));
+                }
+                if let Some(range) = part.range() {
+                    request = request.header(RANGE, range);
+                }
+                if let Some(validator) = part.resume.and_then(|resume| resume.if_range) {
+                    request = request.header(IF_RANGE, validator);
+                }
+                let sent = match route {
+                    GetRoute::Mirror => self.send_to_mirror(request).await,
+                    GetRoute::Server => request.send().await,
+                };
+                let response = sent.map_err(|source| GetError::Unreachable {
+                    server_name: server_name.clone(),
+                    source: source.without_url(),
+                })?;
+                self.has_responded[route as usize].store(true, Ordering::Relaxed);
+                let url = match (&current, route) {
+                    (GetTarget::Digest(_), _) => None,
+                    (_, GetRoute::Server) => Some(response.url().clone()),
+                    (GetTarget::Url(url) | GetTarget::Object(url), GetRoute::Mirror) => {
+                        Some((**url).clone())
+                    }
+                };
+                if let Some(url) = &url {
+                    digest = digest.or_else(|| linked_digest(url, response.headers()));
+                    // The mirror passes on redirects for files that it does not share.
+                    if let Some(next) = redirected(url, route, &response) {
+                        current = GetTarget::Url(Box::new(next));
+                        continue;
+                    }
+                }
+                if !part.allow(response.status()) {
+                    let refusal = RefusingResponse::read(response).await;
+                    if let Some(object) = &object
+                        && self.objects.follow_region(&object.url, &refusal).await
+                    {
+                        return self.send_request(route, named, part).await;
+                    }
+                    return Err(refusal_error(&refusal, server_name));
+                }
+                if let GetTarget::Object(url) = named
+                    && let Some(version) = ObjectVersion::of(url)
+                    && response.status().is_success()
+                    && !version.is_confirmed_by(response.headers())
                 {
-                    return Box::pin(self.send_request(route, named, part)).await;
+                    let id = version.id;
+                    return Err(GetError::OtherVersion { server_name, id });
                 }
-                return Err(refusal_error(&refusal, server_name));
+                let content = TransferResponse { response, digest };
+                return Ok(GetResponse { content, url });
             }
-            if let GetTarget::Object(url) = named
-                && let Some(version) = ObjectVersion::of(url)
-                && response.status().is_success()
-                && !version.is_confirmed_by(response.headers())
-            {
-                let id = version.id;
-                return Err(GetError::OtherVersion { server_name, id });
-            }
-            let content = TransferResponse { response, digest };
-            return Ok(GetResponse { content, url });
-        }
-        Err(GetError::Redirects(MAX_REDIRECTS))
+            Err(GetError::Redirects(MAX_REDIRECTS))
+        })
     }
 
     /// Sends a request to the mirror, which may wait long for the origin server. Pings it meanwhile, to notice sooner

@@ -6,6 +6,7 @@ use darner_proto::digest::Digest;
 use darner_proto::link::next_target;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::MAX_MANIFEST;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use reqwest::header::{ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, LINK, RANGE};
 use reqwest::{RequestBuilder, Response, StatusCode};
@@ -225,28 +226,34 @@ impl PullClient {
     }
 
     /// Sends a request with the last token, and again with a new one if the mirror challenges it.
-    async fn send(&self, subject: &str, request: RegistryRequest) -> Result<Response, PullError> {
-        let mirror = match &self.server {
-            PullServer::Mirror(mirror) => mirror,
-            PullServer::Registry(registry) => {
-                return Box::pin(direct::send(registry, subject, &request)).await;
-            }
-        };
-        let with_token =
-            || authorized(self.to_mirror(mirror, &request), self.token.lock().as_ref());
-        let mut response = mirror.send(subject, with_token()).await?;
-        for _ in 0..MAX_CHALLENGES {
-            if response.status() != StatusCode::UNAUTHORIZED {
-                break;
-            }
-            let scope = format!("repository:{}:pull", self.name());
-            let Some(token) = mirror.token(response.headers(), &scope).await? else {
-                break;
+    fn send<'a>(
+        &'a self,
+        subject: &'a str,
+        request: RegistryRequest,
+    ) -> BoxFuture<'a, Result<Response, PullError>> {
+        Box::pin(async move {
+            let mirror = match &self.server {
+                PullServer::Mirror(mirror) => mirror,
+                PullServer::Registry(registry) => {
+                    return Box::pin(direct::send(registry, subject, &request)).await;
+                }
             };
-            *self.token.lock() = Some(token);
-            response = mirror.send(subject, with_token()).await?;
-        }
-        successful(subject, response).await
+            let with_token =
+                || authorized(self.to_mirror(mirror, &request), self.token.lock().as_ref());
+            let mut response = mirror.send(subject, with_token()).await?;
+            for _ in 0..MAX_CHALLENGES {
+                if response.status() != StatusCode::UNAUTHORIZED {
+                    break;
+                }
+                let scope = format!("repository:{}:pull", self.name());
+                let Some(token) = mirror.token(response.headers(), &scope).await? else {
+                    break;
+                };
+                *self.token.lock() = Some(token);
+                response = mirror.send(subject, with_token()).await?;
+            }
+            successful(subject, response).await
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The log's target is `audit`, and its fields are `actor`, `action`, `object` and `detail`. They name private images too.
 
+use futures_util::future::BoxFuture;
 use serde::Serialize;
 use sqlx::{AnyConnection, Row as _};
 
@@ -53,30 +54,33 @@ pub struct AuditFilter<'a> {
 }
 
 /// Adds a line within the transaction of its change.
-pub(crate) async fn add(
-    tx: &mut WriteTransaction,
-    actor: &str,
-    action: &str,
-    object: &str,
-    detail: &str,
-) -> Result<(), sqlx::Error> {
-    let connection: &mut AnyConnection = tx;
-    let sql = "INSERT INTO audit (at, actor, action, object, detail) VALUES ($1, $2, $3, $4, $5)";
-    sqlx::query(sql)
-        .bind(crate::time::now())
-        .bind(actor.to_owned())
-        .bind(action.to_owned())
-        .bind(object.to_owned())
-        .bind(detail.to_owned())
-        .execute(connection)
-        .await?;
-    tx.audited.push(PendingAuditLine {
-        actor: actor.to_owned(),
-        action: action.to_owned(),
-        object: object.to_owned(),
-        detail: detail.to_owned(),
-    });
-    Ok(())
+pub(crate) fn add<'a>(
+    tx: &'a mut WriteTransaction,
+    actor: &'a str,
+    action: &'a str,
+    object: &'a str,
+    detail: &'a str,
+) -> BoxFuture<'a, Result<(), sqlx::Error>> {
+    Box::pin(async move {
+        let connection: &mut AnyConnection = tx;
+        let sql =
+            "INSERT INTO audit (at, actor, action, object, detail) VALUES ($1, $2, $3, $4, $5)";
+        sqlx::query(sql)
+            .bind(crate::time::now())
+            .bind(actor.to_owned())
+            .bind(action.to_owned())
+            .bind(object.to_owned())
+            .bind(detail.to_owned())
+            .execute(connection)
+            .await?;
+        tx.audited.push(PendingAuditLine {
+            actor: actor.to_owned(),
+            action: action.to_owned(),
+            object: object.to_owned(),
+            detail: detail.to_owned(),
+        });
+        Ok(())
+    })
 }
 
 /// Lists at most `limit` selected lines, newest first, starting behind `before`.

@@ -68,6 +68,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
 use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
+use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 pub use darner_mirror_resolve::blocked::ContentBlocked;
@@ -254,24 +255,26 @@ impl ContentService {
     }
 
     /// Returns when the store holds the content. `limit` throttles the download while no client waits for it.
-    pub async fn fetch(
-        &self,
-        content: &Descriptor,
+    pub fn fetch<'a>(
+        &'a self,
+        content: &'a Descriptor,
         limit: Option<BandwidthLimit>,
-    ) -> Result<(), FetchError> {
-        let digest = content.digest;
-        let failed = |error| FetchError::Download {
-            digest,
-            error: Box::new(error),
-        };
-        match self.find_or_download(content, limit).await? {
-            OpenedContent::Stored(_) => {}
-            OpenedContent::Arriving(download) => download.stored().await.map_err(failed)?,
-            OpenedContent::Bypass => self.require_stored(content)?,
-        }
-        // For a later outage. After a failure, the first client's request tries again.
-        self.may_send_stored(content).await;
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), FetchError>> {
+        Box::pin(async move {
+            let digest = content.digest;
+            let failed = |error| FetchError::Download {
+                digest,
+                error: Box::new(error),
+            };
+            match self.find_or_download(content, limit).await? {
+                OpenedContent::Stored(_) => {}
+                OpenedContent::Arriving(download) => download.stored().await.map_err(failed)?,
+                OpenedContent::Bypass => self.require_stored(content)?,
+            }
+            // For a later outage. After a failure, the first client's request tries again.
+            self.may_send_stored(content).await;
+            Ok(())
+        })
     }
 
     /// Fails with the reason why the store lacks content that was fetched.
@@ -325,46 +328,49 @@ impl ContentService {
         &self.0.logins
     }
 
-    async fn find_or_download(
-        &self,
-        content: &Descriptor,
+    fn find_or_download<'a>(
+        &'a self,
+        content: &'a Descriptor,
         limit: Option<BandwidthLimit>,
-    ) -> Result<OpenedContent, FetchError> {
-        let digest = content.digest;
-        self.check(content).map_err(|_| FetchError::Blocked)?;
-        if content.is_private
-            && self.has_public_copy(content)
-            && let Some(copy) = self.0.public.parts().store.get(&digest)
-        {
-            return Ok(OpenedContent::Stored(copy));
-        }
-        let failed = |error| FetchError::Download {
-            digest,
-            error: Box::new(error),
-        };
-        let private = self.private_of(content).zip(content.repository());
-        if let (Some(given), Some((private, repository))) = (&content.given, private) {
-            let found = given.find_or_download(private, repository, (digest, content.size), limit);
-            return Box::pin(found).await.map_err(failed);
-        }
-        let _permit = match private {
-            Some((private, repository)) => {
-                let permit = private.checker.access().links().open(repository, &digest);
-                Some(permit.ok_or(FetchError::OtherRegistry(digest))?)
+    ) -> BoxFuture<'a, Result<OpenedContent, FetchError>> {
+        Box::pin(async move {
+            let digest = content.digest;
+            self.check(content).map_err(|_| FetchError::Blocked)?;
+            if content.is_private
+                && self.has_public_copy(content)
+                && let Some(copy) = self.0.public.parts().store.get(&digest)
+            {
+                return Ok(OpenedContent::Stored(copy));
             }
-            None => None,
-        };
-        let origins = content.origin.iter().cloned().collect();
-        let downloads = self.own_downloads(content);
-        if let Some(stored) = downloads.parts().store.get(&digest) {
-            return Ok(OpenedContent::Stored(stored));
-        }
-        let scope = self.scope_of(content).await;
-        if private.is_some_and(|(private, _)| private.sharing.is_contested(&digest, &scope)) {
-            return Ok(OpenedContent::Bypass);
-        }
-        let found = downloads.find_or_start_in(scope, (&digest, content.size), origins, limit);
-        found.await.map_err(failed)
+            let failed = |error| FetchError::Download {
+                digest,
+                error: Box::new(error),
+            };
+            let private = self.private_of(content).zip(content.repository());
+            if let (Some(given), Some((private, repository))) = (&content.given, private) {
+                let found =
+                    given.find_or_download(private, repository, (digest, content.size), limit);
+                return Box::pin(found).await.map_err(failed);
+            }
+            let _permit = match private {
+                Some((private, repository)) => {
+                    let permit = private.checker.access().links().open(repository, &digest);
+                    Some(permit.ok_or(FetchError::OtherRegistry(digest))?)
+                }
+                None => None,
+            };
+            let origins = content.origin.iter().cloned().collect();
+            let downloads = self.own_downloads(content);
+            if let Some(stored) = downloads.parts().store.get(&digest) {
+                return Ok(OpenedContent::Stored(stored));
+            }
+            let scope = self.scope_of(content).await;
+            if private.is_some_and(|(private, _)| private.sharing.is_contested(&digest, &scope)) {
+                return Ok(OpenedContent::Bypass);
+            }
+            let found = downloads.find_or_start_in(scope, (&digest, content.size), origins, limit);
+            found.await.map_err(failed)
+        })
     }
 
     async fn pass_through(

@@ -21,7 +21,7 @@ impl ContentService {
             let shutdown = parts.shutdown.clone();
             parts.shutdown.spawn(async move {
                 let is_fetched = tokio::select! {
-                    fetched = Box::pin(service.fetch(&blob, None)) => fetched.is_ok(),
+                    fetched = service.fetch(&blob, None) => fetched.is_ok(),
                     () = shutdown.draining() => false,
                 };
                 if is_fetched {

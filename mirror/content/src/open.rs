@@ -28,6 +28,7 @@ use darner_mirror_upstream::RequestBudget;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -49,7 +50,7 @@ const SMALL_MANIFEST: u64 = 16 << 10;
 /// The bytes of the requested ranges, one range after another. An error ends them.
 #[expect(missing_debug_implementations, reason = "it holds a stream")]
 pub enum ContentBody {
-    Spans(BoxStream<'static, io::Result<FileSpan>>),
+    Spans(SpanStream),
     Chunks(BoxStream<'static, io::Result<Bytes>>),
     Manifest(Bytes),
 }
@@ -122,80 +123,85 @@ enum SpanSource {
     Arriving(DownloadFollower),
 }
 
+type SpanStream = BoxStream<'static, io::Result<FileSpan>>;
+
 impl ContentService {
     /// Returns once the first byte is available, with its source.
-    pub async fn open(
-        &self,
-        content: &Descriptor,
+    pub fn open<'a>(
+        &'a self,
+        content: &'a Descriptor,
         ranges: Vec<Range<u64>>,
         client: ClientKind,
         deadline: Instant,
-    ) -> Result<(ContentBody, ServedFrom), OpenError> {
-        self.check(content)?;
-        if let Some(request) = content.unchecked.clone() {
-            let spans = self
-                .clone()
-                .open_when_checked(content.clone(), *request, ranges, client);
-            return Ok((
-                ContentBody::Spans(stream::once(spans).try_flatten().boxed()),
-                ServedFrom::Upstream,
-            ));
-        }
-        if let Some(GivenBlob::Bytes(bytes, from)) = &content.given {
-            let parts = ranges
-                .iter()
-                .map(|it| Ok(bytes.slice(it.start as usize..it.end as usize)));
-            return Ok((
-                ContentBody::Chunks(stream::iter(Vec::from_iter(parts)).boxed()),
-                *from,
-            ));
-        }
-        let gate = self.proof_gate(content);
-        let content = gate.as_ref().map_or(content, |gate| &gate.blob);
-        let is_whole = ranges == [0..content.size];
-        let is_rest = ranges.iter().any(|range| range.end == content.size);
-        let headers_at = match client {
-            ClientKind::Staying => deadline,
-            _ => Instant::now() + EARLY_HEADERS_AFTER,
-        };
-        let headers_at = headers_at.min(deadline - BEFORE_DEADLINE);
-        let opened = timeout_at(deadline, async {
-            if client == ClientKind::Trusting && !is_whole {
-                if let Some(peeked) = Box::pin(self.peek(content, &ranges)).await {
-                    return Ok(peeked);
+    ) -> BoxFuture<'a, Result<(ContentBody, ServedFrom), OpenError>> {
+        Box::pin(async move {
+            self.check(content)?;
+            if let Some(request) = content.unchecked.clone() {
+                let spans =
+                    self.clone()
+                        .open_when_checked(content.clone(), *request, ranges, client);
+                return Ok((
+                    ContentBody::Spans(stream::once(spans).try_flatten().boxed()),
+                    ServedFrom::Upstream,
+                ));
+            }
+            if let Some(GivenBlob::Bytes(bytes, from)) = &content.given {
+                let parts = ranges
+                    .iter()
+                    .map(|it| Ok(bytes.slice(it.start as usize..it.end as usize)));
+                return Ok((
+                    ContentBody::Chunks(stream::iter(Vec::from_iter(parts)).boxed()),
+                    *from,
+                ));
+            }
+            let gate = self.proof_gate(content);
+            let content = gate.as_ref().map_or(content, |gate| &gate.blob);
+            let is_whole = ranges == [0..content.size];
+            let is_rest = ranges.iter().any(|range| range.end == content.size);
+            let headers_at = match client {
+                ClientKind::Staying => deadline,
+                _ => Instant::now() + EARLY_HEADERS_AFTER,
+            };
+            let headers_at = headers_at.min(deadline - BEFORE_DEADLINE);
+            let opened = timeout_at(deadline, async {
+                if client == ClientKind::Trusting && !is_whole {
+                    if let Some(peeked) = Box::pin(self.peek(content, &ranges)).await {
+                        return Ok(peeked);
+                    }
+                    Box::pin(self.verify_peeks(content)).await?;
                 }
-                Box::pin(self.verify_peeks(content)).await?;
+                if client == ClientKind::Containerd
+                    && is_whole
+                    && let Some(passed) =
+                        Box::pin(self.open_without_copy(content, headers_at)).await
+                {
+                    return passed;
+                }
+                self.open_with_store(content, ranges, client, headers_at)
+                    .await
+            });
+            let opened = opened.await.unwrap_or_else(|_| {
+                tracing::warn!(digest = %content.digest, "no source delivered content in time");
+                Err(OpenError::TimedOut)
+            });
+            // Last, since the download that the client has joined may have replaced one with wrong bytes.
+            let refuse_for = if is_rest {
+                REFUSE_REST_FOR
+            } else {
+                REFUSE_PARTS_FOR
+            };
+            let since = self.store_of(content).since_wrong_bytes(&content.digest);
+            // A download that began as public may continue with the client's credentials.
+            let public = &self.0.public.parts().store;
+            let since = since.or_else(|| public.since_wrong_bytes(&content.digest));
+            match since.filter(|_| client == ClientKind::Trusting && !is_whole) {
+                Some(since) if since < refuse_for => Err(OpenError::CannotResume),
+                _ => match gate {
+                    Some(gate) => Box::pin(gate.guard(opened?, headers_at)).await,
+                    None => opened,
+                },
             }
-            if client == ClientKind::Containerd
-                && is_whole
-                && let Some(passed) = Box::pin(self.open_without_copy(content, headers_at)).await
-            {
-                return passed;
-            }
-            self.open_with_store(content, ranges, client, headers_at)
-                .await
-        });
-        let opened = opened.await.unwrap_or_else(|_| {
-            tracing::warn!(digest = %content.digest, "no source delivered content in time");
-            Err(OpenError::TimedOut)
-        });
-        // Last, since the download that the client has joined may have replaced one with wrong bytes.
-        let refuse_for = if is_rest {
-            REFUSE_REST_FOR
-        } else {
-            REFUSE_PARTS_FOR
-        };
-        let since = self.store_of(content).since_wrong_bytes(&content.digest);
-        // A download that began as public may continue with the client's credentials.
-        let public = &self.0.public.parts().store;
-        let since = since.or_else(|| public.since_wrong_bytes(&content.digest));
-        match since.filter(|_| client == ClientKind::Trusting && !is_whole) {
-            Some(since) if since < refuse_for => Err(OpenError::CannotResume),
-            _ => match gate {
-                Some(gate) => Box::pin(gate.guard(opened?, headers_at)).await,
-                None => opened,
-            },
-        }
+        })
     }
 
     /// Reads from the store or a download, and past the store only if that cannot take the content.
@@ -229,7 +235,7 @@ impl ContentService {
         request: AccessRequest,
         ranges: Vec<Range<u64>>,
         client: ClientKind,
-    ) -> io::Result<BoxStream<'static, io::Result<FileSpan>>> {
+    ) -> io::Result<SpanStream> {
         let private = self
             .private_of(&blob)
             .ok_or(io::ErrorKind::PermissionDenied)?;
@@ -287,32 +293,34 @@ impl ContentService {
         self.store_of(content).record_wrong_bytes(&content.digest);
     }
 
-    pub async fn open_spans(
-        &self,
-        content: &Descriptor,
+    pub fn open_spans<'a>(
+        &'a self,
+        content: &'a Descriptor,
         mut ranges: Vec<Range<u64>>,
         client: ClientKind,
         headers_at: Instant,
-    ) -> Result<(BoxStream<'static, io::Result<FileSpan>>, ServedFrom), OpenError> {
-        if self.spares_room_for_peers(content) {
-            return Err(NotStorable::NoRoom.into());
-        }
-        let mut reader = SpanReader {
-            from: self.span_source(content, client).await?,
-            service: self.clone(),
-            content: content.clone(),
-            client,
-        };
-        ranges.retain(|range| !range.is_empty());
-        if let SpanSource::Arriving(download) = &mut reader.from {
-            download.will_read(&ranges).await;
-        }
-        let from = match ranges.first() {
-            Some(first) => reader.first_source(first.clone(), headers_at).await?,
-            None => ServedFrom::Store,
-        };
-        reader.note_source();
-        Ok((reader.into_spans(ranges), from))
+    ) -> BoxFuture<'a, Result<(SpanStream, ServedFrom), OpenError>> {
+        Box::pin(async move {
+            if self.spares_room_for_peers(content) {
+                return Err(NotStorable::NoRoom.into());
+            }
+            let mut reader = SpanReader {
+                from: self.span_source(content, client).await?,
+                service: self.clone(),
+                content: content.clone(),
+                client,
+            };
+            ranges.retain(|range| !range.is_empty());
+            if let SpanSource::Arriving(download) = &mut reader.from {
+                download.will_read(&ranges).await;
+            }
+            let from = match ranges.first() {
+                Some(first) => reader.first_source(first.clone(), headers_at).await?,
+                None => ServedFrom::Store,
+            };
+            reader.note_source();
+            Ok((reader.into_spans(ranges), from))
+        })
     }
 
     async fn span_source(
@@ -386,7 +394,7 @@ impl SpanReader {
         })
     }
 
-    fn into_spans(self, ranges: Vec<Range<u64>>) -> BoxStream<'static, io::Result<FileSpan>> {
+    fn into_spans(self, ranges: Vec<Range<u64>>) -> SpanStream {
         let state = (self, 0..0, ranges.into_iter());
         let spans = stream::try_unfold(state, |(mut reader, left, mut ranges)| async move {
             let Some(left) = Some(left)

@@ -12,6 +12,7 @@ use darner_mirror_swarm::SwarmKey;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
+use futures_util::future::BoxFuture;
 
 use crate::{Caller, ContentService, Descriptor};
 
@@ -72,17 +73,19 @@ impl ContentService {
     }
 
     /// With which nodes the content is exchanged. For a private blob that may cost a request to upstream.
-    pub async fn scope_of(&self, content: &Descriptor) -> DownloadScope {
-        match (self.private_of(content), content.repository()) {
-            (None, _) => DownloadScope::Public,
-            (Some(private), Some(repository)) if content.manifest.is_none() => {
-                let (digest, size) = (content.digest, content.size);
-                match &content.given {
-                    Some(given) => given.scope(private, repository, digest),
-                    None => private.sharing.scope(repository, digest, size).await,
+    pub fn scope_of<'a>(&'a self, content: &'a Descriptor) -> BoxFuture<'a, DownloadScope> {
+        Box::pin(async move {
+            match (self.private_of(content), content.repository()) {
+                (None, _) => DownloadScope::Public,
+                (Some(private), Some(repository)) if content.manifest.is_none() => {
+                    let (digest, size) = (content.digest, content.size);
+                    match &content.given {
+                        Some(given) => given.scope(private, repository, digest),
+                        None => private.sharing.scope(repository, digest, size).await,
+                    }
                 }
+                (Some(_), _) => DownloadScope::Node,
             }
-            (Some(_), _) => DownloadScope::Node,
-        }
+        })
     }
 }

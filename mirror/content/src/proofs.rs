@@ -259,38 +259,40 @@ impl ContentService {
 
     /// Proves a file of the runtime, which all nodes can read afterwards. So no other node is trusted: the hash of the
     /// excerpt must match the file.
-    pub async fn prove_runtime_file(
-        &self,
-        repository: &Repository,
+    pub fn prove_runtime_file<'a>(
+        &'a self,
+        repository: &'a Repository,
         digest: Digest,
         mut file: File,
         size: u64,
-    ) -> Result<(), ProofFailure> {
-        let store = &self.0.public.parts().store;
-        if store.is_sent_by(&repository.registry, &digest) {
-            return Ok(());
-        }
-        let request = ExcerptRequest {
-            repository: repository.clone(),
-            digest,
-            size,
-            is_whole: self.is_confidential(&digest),
-        };
-        let excerpt = self.excerpt_for_cluster(&request).await?;
-        let range = request.range_at(excerpt.offset);
-        let own = tokio::task::spawn_blocking(move || {
-            file.seek(SeekFrom::Start(range.start)).ok()?;
-            Some(
-                excerpts::hasher()
-                    .update_reader(file.take(range.end - range.start))
-                    .ok()?
-                    .finalize()
-                    .into(),
-            )
-        });
-        excerpt.compare(own.await.ok().flatten())?;
-        store.add_senders(&digest, &Senders::only(&repository.registry));
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), ProofFailure>> {
+        Box::pin(async move {
+            let store = &self.0.public.parts().store;
+            if store.is_sent_by(&repository.registry, &digest) {
+                return Ok(());
+            }
+            let request = ExcerptRequest {
+                repository: repository.clone(),
+                digest,
+                size,
+                is_whole: self.is_confidential(&digest),
+            };
+            let excerpt = self.excerpt_for_cluster(&request).await?;
+            let range = request.range_at(excerpt.offset);
+            let own = tokio::task::spawn_blocking(move || {
+                file.seek(SeekFrom::Start(range.start)).ok()?;
+                Some(
+                    excerpts::hasher()
+                        .update_reader(file.take(range.end - range.start))
+                        .ok()?
+                        .finalize()
+                        .into(),
+                )
+            });
+            excerpt.compare(own.await.ok().flatten())?;
+            store.add_senders(&digest, &Senders::only(&repository.registry));
+            Ok(())
+        })
     }
 
     /// Proves a manifest that the look-up took from a node, or from records, of an earlier version.

@@ -71,7 +71,7 @@ impl ContentService {
         if self.0.used_names.recent.contains_key(&key) {
             return;
         }
-        Box::pin(self.0.used_names.recent.insert(key, ())).await;
+        self.0.used_names.recent.insert(key, ()).await;
         self.protect_in_cluster(repository, target);
         if let Some(manifest) = confirmed.map(|it| it.digest) {
             let (service, repository) = (self.clone(), repository.clone());

@@ -15,6 +15,7 @@ use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::ContentService;
@@ -31,24 +32,26 @@ const MAX_FAILURES: usize = 3;
 
 impl ContentService {
     /// Runs until the process drains.
-    pub async fn renew_names(self, shutdown: ProcessShutdown) {
-        let rounds = async {
-            let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
-            sleep(FIRST_ROUND_AFTER).await;
-            loop {
-                if Box::pin(self.renew_due_names(&mut schedule)).await {
-                    retry_after = Duration::ZERO;
-                    sleep(ROUND_PAUSES.longest).await;
-                } else {
-                    retry_after = ROUND_PAUSES.after(retry_after);
-                    sleep(retry_after).await;
+    pub fn renew_names(self, shutdown: ProcessShutdown) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let rounds = async {
+                let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
+                sleep(FIRST_ROUND_AFTER).await;
+                loop {
+                    if Box::pin(self.renew_due_names(&mut schedule)).await {
+                        retry_after = Duration::ZERO;
+                        sleep(ROUND_PAUSES.longest).await;
+                    } else {
+                        retry_after = ROUND_PAUSES.after(retry_after);
+                        sleep(retry_after).await;
+                    }
                 }
+            };
+            tokio::select! {
+                () = rounds => {}
+                () = shutdown.draining() => {}
             }
-        };
-        tokio::select! {
-            () = rounds => {}
-            () = shutdown.draining() => {}
-        }
+        })
     }
 
     /// Returns whether the registries have answered for all.

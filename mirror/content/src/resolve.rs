@@ -17,6 +17,7 @@ use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, StatusCode, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -151,24 +152,27 @@ impl ContentService {
     }
 
     /// Like [`ContentService::resolve`], with the reason for the answer.
-    pub async fn resolve_explained(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
+    pub fn resolve_explained<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
         caller: Caller,
-    ) -> (Result<Descriptor, ResolveError>, ResolutionReason) {
-        let (kind, is_head, mut why) = (caller.kind, caller.is_head, ResolutionReason::NotMirrored);
-        let has_login = caller.login.as_ref().map(|it| it.account().is_some());
-        let resolved = self
-            .resolve_name(repository, target, caller, &mut why)
-            .boxed()
-            .await;
-        if matches!(resolved, Err(ResolveError::Blocked)) {
-            why = ResolutionReason::Blocked;
-        }
-        let object = RequestedObject::from(target);
-        tracing::debug!(source = %repository, %object, is_head, client = ?kind, has_login, served = resolved.is_ok(), reason = why.as_str(), "resolved a request");
-        (resolved, why)
+    ) -> BoxFuture<'a, (Result<Descriptor, ResolveError>, ResolutionReason)> {
+        Box::pin(async move {
+            let (kind, is_head, mut why) =
+                (caller.kind, caller.is_head, ResolutionReason::NotMirrored);
+            let has_login = caller.login.as_ref().map(|it| it.account().is_some());
+            let resolved = self
+                .resolve_name(repository, target, caller, &mut why)
+                .boxed()
+                .await;
+            if matches!(resolved, Err(ResolveError::Blocked)) {
+                why = ResolutionReason::Blocked;
+            }
+            let object = RequestedObject::from(target);
+            tracing::debug!(source = %repository, %object, is_head, client = ?kind, has_login, served = resolved.is_ok(), reason = why.as_str(), "resolved a request");
+            (resolved, why)
+        })
     }
 
     /// Each step that decides the answer sets `why`.
@@ -259,20 +263,22 @@ impl ContentService {
     }
 
     /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same store.
-    pub async fn resolve_listed(
-        &self,
-        manifest: &Descriptor,
-        target: &ResolveTarget,
+    pub fn resolve_listed<'a>(
+        &'a self,
+        manifest: &'a Descriptor,
+        target: &'a ResolveTarget,
         caller: Caller,
-    ) -> Result<Descriptor, ResolveError> {
-        let repository = manifest.repository().ok_or(ResolveError::NotFound)?;
-        if !manifest.is_private {
-            return self.resolve(repository, target, caller).await;
-        }
-        self.refuse_blocked(repository, target)?;
-        let call = ResolveCall::new(self, (repository, target), caller, true)?;
-        self.resolve_opened(call, &mut ResolutionReason::NotMirrored)
-            .await
+    ) -> BoxFuture<'a, Result<Descriptor, ResolveError>> {
+        Box::pin(async move {
+            let repository = manifest.repository().ok_or(ResolveError::NotFound)?;
+            if !manifest.is_private {
+                return self.resolve(repository, target, caller).await;
+            }
+            self.refuse_blocked(repository, target)?;
+            let call = ResolveCall::new(self, (repository, target), caller, true)?;
+            self.resolve_opened(call, &mut ResolutionReason::NotMirrored)
+                .await
+        })
     }
 
     /// In an open repository the operator's credentials come first. A client's own still count where those fail.
@@ -376,30 +382,33 @@ impl ContentService {
 
     /// Asks upstream about a public blob that no source delivered. The request goes on after `deadline`, for the next
     /// client. Returns the blob with upstream's size if a manifest has stated another, or else how upstream fails, if it does.
-    pub async fn remeasure(
-        &self,
-        blob: &Descriptor,
+    pub fn remeasure<'a>(
+        &'a self,
+        blob: &'a Descriptor,
         deadline: Instant,
-    ) -> Result<Descriptor, Option<FailureCause>> {
-        let is_certain = blob.is_private || self.is_stored(blob);
-        let repository = blob
-            .repository()
-            .filter(|_| !is_certain)
-            .ok_or(None)?
-            .clone();
-        let (resolver, target) = (self.0.resolver.clone(), ResolveTarget::Blob(blob.digest));
-        let shutdown = &self.0.public.parts().shutdown;
-        let measured = shutdown.spawn(async move { resolver.check(&repository, &target).await });
-        match timeout_at(deadline, measured).await {
-            Ok(Ok(LookupAnswer::Found(PublicContent { size, .. }))) if size != blob.size => {
-                Ok(Descriptor {
-                    size,
-                    ..blob.clone()
-                })
+    ) -> BoxFuture<'a, Result<Descriptor, Option<FailureCause>>> {
+        Box::pin(async move {
+            let is_certain = blob.is_private || self.is_stored(blob);
+            let repository = blob
+                .repository()
+                .filter(|_| !is_certain)
+                .ok_or(None)?
+                .clone();
+            let (resolver, target) = (self.0.resolver.clone(), ResolveTarget::Blob(blob.digest));
+            let shutdown = &self.0.public.parts().shutdown;
+            let measured =
+                shutdown.spawn(async move { resolver.check(&repository, &target).await });
+            match timeout_at(deadline, measured).await {
+                Ok(Ok(LookupAnswer::Found(PublicContent { size, .. }))) if size != blob.size => {
+                    Ok(Descriptor {
+                        size,
+                        ..blob.clone()
+                    })
+                }
+                Ok(Ok(LookupAnswer::Unavailable(failure))) => Err(Some(failure.cause)),
+                _ => Err(None),
             }
-            Ok(Ok(LookupAnswer::Unavailable(failure))) => Err(Some(failure.cause)),
-            _ => Err(None),
-        }
+        })
     }
 
     /// Whether upstream has last refused anonymous clients the repository, or this manifest of it. Front ends must then

@@ -328,10 +328,14 @@ impl<'a> ResolveCall<'a> {
             if purpose == LookupPurpose::Recheck
                 || facts.view == ClientView::Operator && facts.resolves_name
             {
-                Box::pin(resolver.look_up_now(repository, target, asker, budget)).await
+                resolver
+                    .look_up_now(repository, target, asker, budget)
+                    .await
             } else if facts.view == ClientView::WithoutLogin && self.retries_refused_name() {
                 // This node would check the owner's refusal again anyway.
-                Box::pin(resolver.look_up_alone(repository, target, asker, budget)).await
+                resolver
+                    .look_up_alone(repository, target, asker, budget)
+                    .await
             } else {
                 resolver.look_up(repository, target, asker, budget).await
             }

@@ -61,6 +61,7 @@ use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, mpsc};
 use tokio_util::task::TaskTracker;
@@ -249,58 +250,60 @@ impl Downloads {
     }
 
     /// Like [`Downloads::find_or_start`], for content that not every member may have.
-    pub async fn find_or_start_in(
-        &self,
+    pub fn find_or_start_in<'a>(
+        &'a self,
         scope: DownloadScope,
-        (digest, size): (&Digest, u64),
+        (digest, size): (&'a Digest, u64),
         origins: Vec<ContentOrigin>,
         limit: Option<BandwidthLimit>,
-    ) -> Result<OpenedContent, DownloadError> {
-        assert_ne!(
-            scope.is_public(),
-            self.inner.parts.kind.is_private(),
-            "public and private content have separate downloads"
-        );
-        if let Some(content) = self.inner.parts.store.get(digest) {
-            return Ok(OpenedContent::Stored(content));
-        }
-        if size == 0 {
-            return self.empty(digest).await;
-        }
-        let start = DownloadStart {
-            scope,
-            origins: origins.clone(),
-            lease: None,
-            clean: false,
-            preferred_parent: None,
-        };
-        let joins = self.running(digest).is_some();
-        self.join_trace(digest);
-        match self.running_or_started(digest, size, start).await {
-            Ok(live) => {
-                // The running download may have started with worse sources.
-                for origin in origins.into_iter().filter(|_| joins) {
-                    let _ = live.events.send(DownloadEvent::Supplied(origin)).await;
-                }
-                match limit {
-                    Some(limit) => live.shared.pace.set_limit(limit),
-                    None => live.shared.pace.lift_limit(),
-                }
-                Ok(OpenedContent::Arriving(self.follow(live)))
+    ) -> BoxFuture<'a, Result<OpenedContent, DownloadError>> {
+        Box::pin(async move {
+            assert_ne!(
+                scope.is_public(),
+                self.inner.parts.kind.is_private(),
+                "public and private content have separate downloads"
+            );
+            if let Some(content) = self.inner.parts.store.get(digest) {
+                return Ok(OpenedContent::Stored(content));
             }
-            // The content may have been committed since the store lookup above.
-            Err(error) => match self.inner.parts.store.get(digest) {
-                Some(content) => Ok(OpenedContent::Stored(content)),
-                None if matches!(error, StoreError::Full { .. }) => {
-                    tracing::debug!(%digest, %error, "cannot store the content; passing it through");
-                    Ok(OpenedContent::Bypass)
+            if size == 0 {
+                return self.empty(digest).await;
+            }
+            let start = DownloadStart {
+                scope,
+                origins: origins.clone(),
+                lease: None,
+                clean: false,
+                preferred_parent: None,
+            };
+            let joins = self.running(digest).is_some();
+            self.join_trace(digest);
+            match self.running_or_started(digest, size, start).await {
+                Ok(live) => {
+                    // The running download may have started with worse sources.
+                    for origin in origins.into_iter().filter(|_| joins) {
+                        let _ = live.events.send(DownloadEvent::Supplied(origin)).await;
+                    }
+                    match limit {
+                        Some(limit) => live.shared.pace.set_limit(limit),
+                        None => live.shared.pace.lift_limit(),
+                    }
+                    Ok(OpenedContent::Arriving(self.follow(live)))
                 }
-                None => {
-                    tracing::error!(%digest, %error, "cannot store the content; passing it through");
-                    Ok(OpenedContent::Bypass)
-                }
-            },
-        }
+                // The content may have been committed since the store lookup above.
+                Err(error) => match self.inner.parts.store.get(digest) {
+                    Some(content) => Ok(OpenedContent::Stored(content)),
+                    None if matches!(error, StoreError::Full { .. }) => {
+                        tracing::debug!(%digest, %error, "cannot store the content; passing it through");
+                        Ok(OpenedContent::Bypass)
+                    }
+                    None => {
+                        tracing::error!(%digest, %error, "cannot store the content; passing it through");
+                        Ok(OpenedContent::Bypass)
+                    }
+                },
+            }
+        })
     }
 
     fn follow(&self, download: RunningDownload) -> DownloadFollower {

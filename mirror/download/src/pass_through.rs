@@ -31,6 +31,7 @@ use darner_proto::piece_map::{self, PieceMap, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Parent, WantedNodes};
 use darner_proto::timeouts;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -140,71 +141,73 @@ impl WindowReader {
 }
 
 impl Downloads {
-    pub async fn pass_through(
-        &self,
+    pub fn pass_through<'a>(
+        &'a self,
         request: PassThroughRequest,
-        ranges: &[Range<u64>],
-    ) -> PassThrough {
-        let parts = self.parts();
-        let meter = self.measure(request.digest, Some(&request.origin));
-        let repository = request.origin.repository();
-        let find_timeout = match parts
-            .swarm
-            .condition(&parts.peers, repository.map(|it| &it.registry))
-        {
-            ClusterCondition::Failing => timeouts::FAILING_CLUSTER_PIECE,
-            _ if request.reason == PassThroughReason::NoCopy => timeouts::FIND_FOR_COPY,
-            ClusterCondition::Working | ClusterCondition::Doubtful => timeouts::FIND_HOLDERS,
-        };
-        let ingest = self.find_ingest(request.digest).await;
-        let owners = match (&request.scope, repository) {
-            (DownloadScope::Node, _) => Vec::new(),
-            (_, Some(repository)) => parts.swarm.owners_for(repository),
-            (_, None) => parts.swarm.owners(),
-        };
-        let layer = RuntimeLayer {
-            size: request.size,
-            is_backed: ingest.is_some(),
-            has_seed: request.scope.is_public()
-                && owners.iter().any(|owner| owner.role == Role::Seed),
-        };
-        let found = timeout(find_timeout, find(&parts.swarm, &request, layer))
-            .await
-            .unwrap_or_default();
-        let lacks_room = matches!(
-            request.reason,
-            PassThroughReason::NoRoom | PassThroughReason::Conflict
-        );
-        let is_peek = request.reason == PassThroughReason::Peek;
-        // No seed can vouch for an import that only mirrors have room for.
-        let trusts_holders = lacks_room
-            && ranges == [0..request.size]
-            && parts.store.is_imported(&request.digest)
-            && !found.is_empty()
-            && found.iter().all(|host| host.role != Role::Seed);
-        PassThrough {
-            downloads: self.clone(),
-            ingest,
-            layer,
-            next_progress: request.new_progress(),
-            request,
-            ranges: ranges
-                .iter()
-                .filter(|range| !range.is_empty())
-                .cloned()
-                .collect(),
-            signers: signers(if trusts_holders { &[] } else { &owners }, &found),
-            parents: found
-                .into_iter()
-                .map(|host| Parent {
-                    host,
-                    complete: is_peek,
-                })
-                .collect(),
-            owners: if is_peek { Vec::new() } else { owners },
-            reader: None,
-            _meter: meter,
-        }
+        ranges: &'a [Range<u64>],
+    ) -> BoxFuture<'a, PassThrough> {
+        Box::pin(async move {
+            let parts = self.parts();
+            let meter = self.measure(request.digest, Some(&request.origin));
+            let repository = request.origin.repository();
+            let find_timeout = match parts
+                .swarm
+                .condition(&parts.peers, repository.map(|it| &it.registry))
+            {
+                ClusterCondition::Failing => timeouts::FAILING_CLUSTER_PIECE,
+                _ if request.reason == PassThroughReason::NoCopy => timeouts::FIND_FOR_COPY,
+                ClusterCondition::Working | ClusterCondition::Doubtful => timeouts::FIND_HOLDERS,
+            };
+            let ingest = self.find_ingest(request.digest).await;
+            let owners = match (&request.scope, repository) {
+                (DownloadScope::Node, _) => Vec::new(),
+                (_, Some(repository)) => parts.swarm.owners_for(repository),
+                (_, None) => parts.swarm.owners(),
+            };
+            let layer = RuntimeLayer {
+                size: request.size,
+                is_backed: ingest.is_some(),
+                has_seed: request.scope.is_public()
+                    && owners.iter().any(|owner| owner.role == Role::Seed),
+            };
+            let found = timeout(find_timeout, find(&parts.swarm, &request, layer))
+                .await
+                .unwrap_or_default();
+            let lacks_room = matches!(
+                request.reason,
+                PassThroughReason::NoRoom | PassThroughReason::Conflict
+            );
+            let is_peek = request.reason == PassThroughReason::Peek;
+            // No seed can vouch for an import that only mirrors have room for.
+            let trusts_holders = lacks_room
+                && ranges == [0..request.size]
+                && parts.store.is_imported(&request.digest)
+                && !found.is_empty()
+                && found.iter().all(|host| host.role != Role::Seed);
+            PassThrough {
+                downloads: self.clone(),
+                ingest,
+                layer,
+                next_progress: request.new_progress(),
+                request,
+                ranges: ranges
+                    .iter()
+                    .filter(|range| !range.is_empty())
+                    .cloned()
+                    .collect(),
+                signers: signers(if trusts_holders { &[] } else { &owners }, &found),
+                parents: found
+                    .into_iter()
+                    .map(|host| Parent {
+                        host,
+                        complete: is_peek,
+                    })
+                    .collect(),
+                owners: if is_peek { Vec::new() } else { owners },
+                reader: None,
+                _meter: meter,
+            }
+        })
     }
 
     async fn find_ingest(&self, digest: Digest) -> Option<RuntimeIngest> {

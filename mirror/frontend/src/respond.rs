@@ -14,6 +14,7 @@ use darner_mirror_content::{
     ClientKind, ContentBody, ContentService, Descriptor, OpenError, ServedFrom,
 };
 use darner_mirror_http::BodyOutlet;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use multipart::Multipart;
@@ -67,35 +68,37 @@ impl IntoResponse for Reply {
 }
 
 /// The response with `content`: 200, 206, 304 or 416. `described` has its headers, with the validators.
-pub async fn respond(
-    service: &ContentService,
-    call: ContentCall<'_>,
-    content: &Descriptor,
-    described: &HeaderMap,
-) -> Result<Reply, OpenError> {
-    service.check(content)?;
-    let mut response = Response::new(Body::empty());
-    *response.headers_mut() = described.clone();
-    if conditions::is_known(call.headers, described) {
-        return Ok(conditions::not_modified(response).into());
-    }
-    if call.method == Method::HEAD {
-        return Ok(Reply {
-            response: with_content(response, content, WantedRange::Whole),
-            source: (service.is_stored(content) && !service.lacks_proof(content))
-                .then_some(ServedFrom::Store),
-        });
-    }
-    let error = match respond_with_bytes(service, call, content, described).await {
-        Err(error @ (OpenError::Mismatch | OpenError::NoSource | OpenError::TimedOut)) => error,
-        reply => return reply,
-    };
-    // The manifest may state a wrong size.
-    match service.remeasure(content, call.deadline).await {
-        Ok(content) => respond_with_bytes(service, call, &content, described).await,
-        Err(Some(cause)) if error == OpenError::NoSource => Err(OpenError::Upstream(cause)),
-        Err(_) => Err(error),
-    }
+pub fn respond<'a>(
+    service: &'a ContentService,
+    call: ContentCall<'a>,
+    content: &'a Descriptor,
+    described: &'a HeaderMap,
+) -> BoxFuture<'a, Result<Reply, OpenError>> {
+    Box::pin(async move {
+        service.check(content)?;
+        let mut response = Response::new(Body::empty());
+        *response.headers_mut() = described.clone();
+        if conditions::is_known(call.headers, described) {
+            return Ok(conditions::not_modified(response).into());
+        }
+        if call.method == Method::HEAD {
+            return Ok(Reply {
+                response: with_content(response, content, WantedRange::Whole),
+                source: (service.is_stored(content) && !service.lacks_proof(content))
+                    .then_some(ServedFrom::Store),
+            });
+        }
+        let error = match respond_with_bytes(service, call, content, described).await {
+            Err(error @ (OpenError::Mismatch | OpenError::NoSource | OpenError::TimedOut)) => error,
+            reply => return reply,
+        };
+        // The manifest may state a wrong size.
+        match service.remeasure(content, call.deadline).await {
+            Ok(content) => respond_with_bytes(service, call, &content, described).await,
+            Err(Some(cause)) if error == OpenError::NoSource => Err(OpenError::Upstream(cause)),
+            Err(_) => Err(error),
+        }
+    })
 }
 
 async fn respond_with_bytes(

@@ -13,6 +13,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use moka::future::{Cache, CacheBuilder};
 use moka::policy::EvictionPolicy;
 
@@ -91,22 +92,22 @@ where
     }
 
     pub async fn get(&self, key: &K) -> Option<V> {
-        let value = self.entries.get(key as &dyn CacheKey).await?;
+        let value = get(&self.entries, key).await?;
         Some(unbox::<V>(&*value).clone())
     }
 
     pub async fn insert(&self, key: K, value: V) {
         let key = BoxedKey(Box::new(key));
-        self.entries.insert(key, Arc::new(value)).await;
+        insert(&self.entries, key, Arc::new(value)).await;
     }
 
     pub async fn remove(&self, key: &K) -> Option<V> {
-        let value = self.entries.remove(key as &dyn CacheKey).await?;
+        let value = remove(&self.entries, key).await?;
         Some(unbox::<V>(&*value).clone())
     }
 
     pub async fn invalidate(&self, key: &K) {
-        self.entries.invalidate(key as &dyn CacheKey).await;
+        remove(&self.entries, key).await;
     }
 
     pub fn invalidate_keys(&self, matches: impl Fn(&K) -> bool + Send + Sync + 'static) {
@@ -158,6 +159,19 @@ impl<K, V> std::fmt::Debug for LazyCache<K, V> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("LazyCache").finish_non_exhaustive()
     }
+}
+
+// moka's futures are boxed here, because each crate that awaits one would compile it again.
+fn get<'a>(cache: &'a BoxedCache, key: &'a dyn CacheKey) -> BoxFuture<'a, Option<BoxedValue>> {
+    Box::pin(cache.get(key))
+}
+
+fn insert(cache: &BoxedCache, key: BoxedKey, value: BoxedValue) -> BoxFuture<'_, ()> {
+    Box::pin(cache.insert(key, value))
+}
+
+fn remove<'a>(cache: &'a BoxedCache, key: &'a dyn CacheKey) -> BoxFuture<'a, Option<BoxedValue>> {
+    Box::pin(cache.remove(key))
 }
 
 fn weight(bytes: usize) -> u32 {

@@ -146,8 +146,7 @@ async fn public(
     let blob = serving
         .resolver
         .look_up(&repository, &target, Asker::Client, &budget);
-    // Boxed, since few streams need its state.
-    let LookupAnswer::Found(found) = Box::pin(blob).await else {
+    let LookupAnswer::Found(found) = blob.await else {
         return Err(PieceRefusal::NotHeld);
     };
     if found.size != size {

@@ -49,6 +49,7 @@ use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::flights::Flights;
@@ -121,89 +122,95 @@ impl Resolver {
     }
 
     /// Resolves `target` in `repository`. The answer includes where it came from.
-    pub async fn look_up(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
+    pub fn look_up<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
         asker: Asker,
-        budget: &RequestBudget,
-    ) -> LookupAnswer {
-        let records = &self.nodes.records;
-        if let Some(found) = records
-            .held(repository, target, StalenessLimit::Fresh)
-            .await
-        {
-            return LookupAnswer::Found(found);
-        }
-        let answer = self.join(repository, target, asker, budget).await;
-        // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this client has sent.
-        if let LookupAnswer::Found(found) = &answer
-            && asker == Asker::ClientWithGet
-            && digest_of(target).is_none()
-            && !found.stale
-            && records
-                .confirmed_for(repository, &found.digest)
+        budget: &'a RequestBudget,
+    ) -> BoxFuture<'a, LookupAnswer> {
+        Box::pin(async move {
+            let records = &self.nodes.records;
+            if let Some(found) = records
+                .held(repository, target, StalenessLimit::Fresh)
                 .await
-                .is_none()
-            && let LookupAnswer::Refused(refusal) = self
-                .join(repository, &target.by_digest(found.digest), asker, budget)
-                .await
-            && refusal.kind != RefusalKind::NotFound
-        {
-            return LookupAnswer::Refused(refusal);
-        }
-        answer
+            {
+                return LookupAnswer::Found(found);
+            }
+            let answer = self.join(repository, target, asker, budget).await;
+            // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this client has sent.
+            if let LookupAnswer::Found(found) = &answer
+                && asker == Asker::ClientWithGet
+                && digest_of(target).is_none()
+                && !found.stale
+                && records
+                    .confirmed_for(repository, &found.digest)
+                    .await
+                    .is_none()
+                && let LookupAnswer::Refused(refusal) = self
+                    .join(repository, &target.by_digest(found.digest), asker, budget)
+                    .await
+                && refusal.kind != RefusalKind::NotFound
+            {
+                return LookupAnswer::Refused(refusal);
+            }
+            answer
+        })
     }
 
     /// Like [`Resolver::look_up`], but no record counts as fresh.
-    pub async fn look_up_now(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
+    pub fn look_up_now<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
         asker: Asker,
-        budget: &RequestBudget,
-    ) -> LookupAnswer {
-        // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
-        let is_seed = self.nodes.swarm.me().role == Role::Seed;
-        self.search(repository, target, asker, !is_seed, budget)
-            .await
+        budget: &'a RequestBudget,
+    ) -> BoxFuture<'a, LookupAnswer> {
+        Box::pin(async move {
+            // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
+            let is_seed = self.nodes.swarm.me().role == Role::Seed;
+            self.search(repository, target, asker, !is_seed, budget)
+                .await
+        })
     }
 
     /// Like [`Resolver::look_up_now`], but without the owners.
-    pub async fn look_up_alone(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
+    pub fn look_up_alone<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
         asker: Asker,
-        budget: &RequestBudget,
-    ) -> LookupAnswer {
-        self.search(repository, target, asker, false, budget).await
+        budget: &'a RequestBudget,
+    ) -> BoxFuture<'a, LookupAnswer> {
+        Box::pin(async move { self.search(repository, target, asker, false, budget).await })
     }
 
     /// The last known answer, from this node or another, for a caller whose own request has failed.
-    pub async fn last_known(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> Option<PublicContent> {
-        let nodes = &self.nodes;
-        let last_known = || {
-            nodes
-                .last_known(repository, target, FailureCause::Unreachable)
-                .boxed()
-        };
-        let known = last_known().await;
-        // No look-up has asked the seeds, which may decline a registry that no setting names.
-        if known.is_none()
-            && nodes.has_seeds(repository)
-            && !nodes.records.upstreams.is_named(&repository.registry)
-        {
-            nodes.ask_seeds(repository, target).boxed().await;
-            if nodes.swarm.seeds_decline(repository) {
-                return last_known().await;
+    pub fn last_known<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
+    ) -> BoxFuture<'a, Option<PublicContent>> {
+        Box::pin(async move {
+            let nodes = &self.nodes;
+            let last_known = || {
+                nodes
+                    .last_known(repository, target, FailureCause::Unreachable)
+                    .boxed()
+            };
+            let known = last_known().await;
+            // No look-up has asked the seeds, which may decline a registry that no setting names.
+            if known.is_none()
+                && nodes.has_seeds(repository)
+                && !nodes.records.upstreams.is_named(&repository.registry)
+            {
+                nodes.ask_seeds(repository, target).boxed().await;
+                if nodes.swarm.seeds_decline(repository) {
+                    return last_known().await;
+                }
             }
-        }
-        known
+            known
+        })
     }
 
     /// Whether this node's records say that `target` was public, however long ago.
@@ -241,13 +248,19 @@ impl Resolver {
     }
 
     /// Asks upstream now. A refusal is recorded, so the next look-up sees it.
-    pub async fn check(&self, repository: &Repository, target: &ResolveTarget) -> LookupAnswer {
-        self.registry
-            .ask(
-                (repository.clone(), target.clone(), CheckMethod::Head),
-                &background_budget(),
-            )
-            .await
+    pub fn check<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
+    ) -> BoxFuture<'a, LookupAnswer> {
+        Box::pin(async move {
+            self.registry
+                .ask(
+                    (repository.clone(), target.clone(), CheckMethod::Head),
+                    &background_budget(),
+                )
+                .await
+        })
     }
 
     /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
@@ -275,97 +288,101 @@ impl Resolver {
     }
 
     /// Answers another node, as the repository's owner or only from this node's records.
-    pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
-        let (repository, target) = (&request.repository, &request.target);
-        let deadline = Instant::now() + timeouts::OWNER_DEADLINE;
-        let budget = match request.attempts {
-            Some(attempts) => RequestBudget::of_share(deadline, attempts),
-            None => RequestBudget::until(deadline),
-        };
-        let answer = match request.mode {
-            ResolveMode::Owner => {
-                let key = (repository.clone(), target.clone(), Asker::Peer);
-                let answer = match self
-                    .lookups
-                    .latest(&key)
-                    .filter(|_| request.attempts == Some(0))
-                {
-                    Some(running) => timeout_at(deadline, running).await,
-                    None => {
-                        timeout_at(
-                            deadline,
-                            self.join(repository, target, Asker::Peer, &budget),
-                        )
-                        .await
-                    }
-                };
-                answer.unwrap_or_else(|_| FailureCause::Pending.into())
-            }
-            ResolveMode::Renew(held) => {
-                let answer = timeout_at(
-                    deadline,
-                    Box::pin(self.answer_renewal(repository, target, held)),
-                )
-                .await;
-                answer.unwrap_or_else(|_| FailureCause::Pending.into())
-            }
-            ResolveMode::Held => {
-                self.held_only(repository, target, StalenessLimit::Stretched)
-                    .await
-            }
-            ResolveMode::Removed => {
-                self.held_only(repository, target, StalenessLimit::Removed)
-                    .await
-            }
-            ResolveMode::Learn => {
-                let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
-                let (repository, target) = key.clone();
-                let copy = async move { nodes.copy_from_seed(&repository, &target).await };
-                drop(
-                    self.copies
-                        .join((key, Instant::now()), UPSTREAM_PACING, &budget, |_| copy),
-                );
-                FailureCause::Pending.into()
-            }
-            ResolveMode::Recheck => {
-                let search = self.search(repository, target, Asker::Client, true, &budget);
-                drop(timeout_at(deadline, search).await);
-                FailureCause::Pending.into()
-            }
-        };
-        let mut reply = answer.into();
-        if let ResolveReply::Unavailable { withdrawal, .. } = &mut reply {
-            let records = &self.nodes.records;
-            // A tag that has moved cannot be renewed once the registry has deleted the holder's image.
-            let of_image = || match request.mode {
-                ResolveMode::Renew(held) => {
-                    records.withdrawal(repository, &target.by_digest(held.digest))
-                }
-                _ => None,
+    pub fn answer(&self, request: ResolveRequest) -> BoxFuture<'_, ResolveReply> {
+        Box::pin(async move {
+            let (repository, target) = (&request.repository, &request.target);
+            let deadline = Instant::now() + timeouts::OWNER_DEADLINE;
+            let budget = match request.attempts {
+                Some(attempts) => RequestBudget::of_share(deadline, attempts),
+                None => RequestBudget::until(deadline),
             };
-            *withdrawal = records.withdrawal(repository, target).or_else(of_image);
-        }
-        reply
+            let answer = match request.mode {
+                ResolveMode::Owner => {
+                    let key = (repository.clone(), target.clone(), Asker::Peer);
+                    let answer = match self
+                        .lookups
+                        .latest(&key)
+                        .filter(|_| request.attempts == Some(0))
+                    {
+                        Some(running) => timeout_at(deadline, running).await,
+                        None => {
+                            timeout_at(
+                                deadline,
+                                self.join(repository, target, Asker::Peer, &budget),
+                            )
+                            .await
+                        }
+                    };
+                    answer.unwrap_or_else(|_| FailureCause::Pending.into())
+                }
+                ResolveMode::Renew(held) => {
+                    let answer = timeout_at(
+                        deadline,
+                        Box::pin(self.answer_renewal(repository, target, held)),
+                    )
+                    .await;
+                    answer.unwrap_or_else(|_| FailureCause::Pending.into())
+                }
+                ResolveMode::Held => {
+                    self.held_only(repository, target, StalenessLimit::Stretched)
+                        .await
+                }
+                ResolveMode::Removed => {
+                    self.held_only(repository, target, StalenessLimit::Removed)
+                        .await
+                }
+                ResolveMode::Learn => {
+                    let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
+                    let (repository, target) = key.clone();
+                    let copy = async move { nodes.copy_from_seed(&repository, &target).await };
+                    drop(
+                        self.copies
+                            .join((key, Instant::now()), UPSTREAM_PACING, &budget, |_| copy),
+                    );
+                    FailureCause::Pending.into()
+                }
+                ResolveMode::Recheck => {
+                    let search = self.search(repository, target, Asker::Client, true, &budget);
+                    drop(timeout_at(deadline, search).await);
+                    FailureCause::Pending.into()
+                }
+            };
+            let mut reply = answer.into();
+            if let ResolveReply::Unavailable { withdrawal, .. } = &mut reply {
+                let records = &self.nodes.records;
+                // A tag that has moved cannot be renewed once the registry has deleted the holder's image.
+                let of_image = || match request.mode {
+                    ResolveMode::Renew(held) => {
+                        records.withdrawal(repository, &target.by_digest(held.digest))
+                    }
+                    _ => None,
+                };
+                *withdrawal = records.withdrawal(repository, target).or_else(of_image);
+            }
+            reply
+        })
     }
 
     /// Upstream has refused a manifest to an anonymous client, in a request that began at `since`. Withdraws it, unless
     /// upstream has sent it since. A look-up cannot find that out while a rate limit stops `GET` and not `HEAD`.
-    pub async fn withdraw_unless_sent(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
+    pub fn withdraw_unless_sent<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
         since: Instant,
-    ) {
-        let ResolveTarget::Manifest(Reference::Digest(digest)) = target else {
-            return;
-        };
-        let records = &self.nodes.records;
-        let age = records.confirmed_for(repository, digest).await;
-        if age.is_none_or(|age| age > since.elapsed())
-            && records.withdraw(repository, target, now_ms()).await
-        {
-            self.nodes.have_owners_recheck(repository, target).await;
-        }
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let ResolveTarget::Manifest(Reference::Digest(digest)) = target else {
+                return;
+            };
+            let records = &self.nodes.records;
+            let age = records.confirmed_for(repository, digest).await;
+            if age.is_none_or(|age| age > since.elapsed())
+                && records.withdraw(repository, target, now_ms()).await
+            {
+                self.nodes.have_owners_recheck(repository, target).await;
+            }
+        })
     }
 
     /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.

@@ -31,6 +31,7 @@ use darner_service::directory::ClusterView;
 use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
 use darner_service::own_address::AdvertisedHost;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -182,19 +183,25 @@ impl SwarmHandle {
     }
 
     /// Like [`SwarmHandle::find`], for other nodes than just the holders.
-    pub async fn find_nodes(&self, key: &Digest, wanted: WantedNodes) -> Vec<Host> {
-        let request = self.next_find.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
-        self.finds.lock().insert(request, answer);
-        self.send_input(SessionInput::Find {
-            request,
-            key: *key,
-            wanted,
+    pub fn find_nodes<'a>(
+        &'a self,
+        key: &'a Digest,
+        wanted: WantedNodes,
+    ) -> BoxFuture<'a, Vec<Host>> {
+        Box::pin(async move {
+            let request = self.next_find.fetch_add(1, Ordering::Relaxed);
+            let (answer, answered) = oneshot::channel();
+            self.finds.lock().insert(request, answer);
+            self.send_input(SessionInput::Find {
+                request,
+                key: *key,
+                wanted,
+            })
+            .await;
+            let found = tokio::time::timeout(timeouts::FIND_HOLDERS, answered).await;
+            self.finds.lock().remove(&request);
+            found.ok().and_then(Result::ok).unwrap_or_default()
         })
-        .await;
-        let found = tokio::time::timeout(timeouts::FIND_HOLDERS, answered).await;
-        self.finds.lock().remove(&request);
-        found.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Announces further keys that this node holds.

@@ -29,6 +29,7 @@ use darner_service::identity::{Peer, PeerCaller, PeerRole, ProcessIdentity, Prot
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::TraceSpan;
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -303,37 +304,39 @@ impl Peers {
     }
 
     /// Returns the response whatever its status.
-    async fn exchange(
-        &self,
-        host: &Host,
+    fn exchange<'a>(
+        &'a self,
+        host: &'a Host,
         peer_request: PeerRequest,
-    ) -> Result<Response<Incoming>, PeerError> {
-        let path = self.path(&peer_request.path);
-        let uri = format!("{}://{}{path}", self.scheme, host.address);
-        let mut request = http::Request::builder()
-            .method(peer_request.method)
-            .uri(uri)
-            .header(CHILD, self.me.clone())
-            .body(peer_request.body)
-            .map_err(|error| Invalid::new("peer's address", error.to_string()))?;
-        request.headers_mut().extend(peer_request.headers);
-        let method = request.method().clone();
-        let span = TraceSpan::client(&method, operation(&path), request.headers_mut());
-        span.text("darner.peer", &host.id);
-        let sending = async {
-            let sent = self.client.send(&host.address, request).await;
-            let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
-            match response.extensions().get() {
-                Some(PeerCaller::Known(peer)) if !is_expected_peer(peer, host) => {
-                    Err(PeerError::Another(peer.id.clone()))
+    ) -> BoxFuture<'a, Result<Response<Incoming>, PeerError>> {
+        Box::pin(async move {
+            let path = self.path(&peer_request.path);
+            let uri = format!("{}://{}{path}", self.scheme, host.address);
+            let mut request = http::Request::builder()
+                .method(peer_request.method)
+                .uri(uri)
+                .header(CHILD, self.me.clone())
+                .body(peer_request.body)
+                .map_err(|error| Invalid::new("peer's address", error.to_string()))?;
+            request.headers_mut().extend(peer_request.headers);
+            let method = request.method().clone();
+            let span = TraceSpan::client(&method, operation(&path), request.headers_mut());
+            span.text("darner.peer", &host.id);
+            let sending = async {
+                let sent = self.client.send(&host.address, request).await;
+                let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
+                match response.extensions().get() {
+                    Some(PeerCaller::Known(peer)) if !is_expected_peer(peer, host) => {
+                        Err(PeerError::Another(peer.id.clone()))
+                    }
+                    _ => Ok(response),
                 }
-                _ => Ok(response),
-            }
-        };
-        let sent = self.reachability.guard(host, sending).await;
-        let response = sent.inspect_err(|_| span.fail("Unreachable"))?;
-        span.status(response.status());
-        Ok(response)
+            };
+            let sent = self.reachability.guard(host, sending).await;
+            let response = sent.inspect_err(|_| span.fail("Unreachable"))?;
+            span.status(response.status());
+            Ok(response)
+        })
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_service::tcp::first_to_accept;
+use futures_util::future::BoxFuture;
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, ClientBuilder, Request, Response};
@@ -158,16 +159,18 @@ impl DialingClient {
         }
     }
 
-    pub(super) async fn execute(&self, request: Request) -> reqwest::Result<Response> {
-        let fallback = self
-            .http2_fallback
-            .as_ref()
-            .and_then(|client| Some((client, request.try_clone()?)));
-        let answer = self.execute_with(&self.client, request).await;
-        match fallback.filter(|_| may_need_http2(&answer)) {
-            Some((client, again)) => Box::pin(self.execute_with(client, again)).await,
-            None => answer,
-        }
+    pub(super) fn execute(&self, request: Request) -> BoxFuture<'_, reqwest::Result<Response>> {
+        Box::pin(async move {
+            let fallback = self
+                .http2_fallback
+                .as_ref()
+                .and_then(|client| Some((client, request.try_clone()?)));
+            let answer = self.execute_with(&self.client, request).await;
+            match fallback.filter(|_| may_need_http2(&answer)) {
+                Some((client, again)) => Box::pin(self.execute_with(client, again)).await,
+                None => answer,
+            }
+        })
     }
 
     async fn execute_with(&self, client: &Client, request: Request) -> reqwest::Result<Response> {

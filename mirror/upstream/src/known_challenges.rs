@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_proto::name::RepositoryName;
+use futures_util::future::BoxFuture;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
@@ -121,17 +122,19 @@ impl Upstream {
     }
 
     /// Whether the registry has challenged this node for the repository.
-    pub async fn challenges(&self, repository: &RepositoryName) -> bool {
-        let endpoint = &self.inner.registry;
-        let repository = endpoint.transport.origin.repository(repository);
+    pub fn challenges<'a>(&'a self, repository: &'a RepositoryName) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let endpoint = &self.inner.registry;
+            let repository = endpoint.transport.origin.repository(repository);
 
-        // A token may outlive the challenge that it answered.
-        endpoint.challenges.get(&repository).await.is_some()
-            || endpoint
-                .tokens
-                .usable(&repository, Access::Anonymous)
-                .await
-                .is_some()
+            // A token may outlive the challenge that it answered.
+            endpoint.challenges.get(&repository).await.is_some()
+                || endpoint
+                    .tokens
+                    .usable(&repository, Access::Anonymous)
+                    .await
+                    .is_some()
+        })
     }
 
     /// Notes that another node has needed a token for the repository. Its challenge is learnt when this node needs one too.

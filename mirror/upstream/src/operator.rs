@@ -14,6 +14,7 @@ use darner_proto::name::RepositoryName;
 use darner_proto::pattern::is_like;
 use darner_service::settings::UpstreamSettings;
 use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use tokio::time::{Instant, timeout};
@@ -96,58 +97,62 @@ impl Upstream {
     }
 
     /// The header from the operator's credentials; `None` if the registry demands none.
-    pub(super) async fn operator_sign_in(
-        &self,
-        repository: &RepositoryName,
-    ) -> Result<Option<HeaderValue>, UpstreamFault> {
-        let Endpoint {
-            transport,
-            tokens,
-            challenges,
-            ..
-        } = &*self.inner.registry;
-        let Some(challenge) = self.challenge_for(Some(repository)).await? else {
-            return Ok(None);
-        };
-        let name = transport.origin.repository(repository);
-        let token = tokens
-            .answer(transport, &name, Access::Configured, &challenge)
-            .await;
-        if token.is_err() {
-            // The token service may have moved.
-            challenges.forget(&name).await;
-        }
-        Ok(token?.map(|token| token.header.clone()))
+    pub(super) fn operator_sign_in<'a>(
+        &'a self,
+        repository: &'a RepositoryName,
+    ) -> BoxFuture<'a, Result<Option<HeaderValue>, UpstreamFault>> {
+        Box::pin(async move {
+            let Endpoint {
+                transport,
+                tokens,
+                challenges,
+                ..
+            } = &*self.inner.registry;
+            let Some(challenge) = self.challenge_for(Some(repository)).await? else {
+                return Ok(None);
+            };
+            let name = transport.origin.repository(repository);
+            let token = tokens
+                .answer(transport, &name, Access::Configured, &challenge)
+                .await;
+            if token.is_err() {
+                // The token service may have moved.
+                challenges.forget(&name).await;
+            }
+            Ok(token?.map(|token| token.header.clone()))
+        })
     }
 
     /// Signs in if necessary, and falls back to the last header if the registry or its token service does not answer.
-    async fn operator_header(
-        &self,
-        repository: &RepositoryName,
+    fn operator_header<'a>(
+        &'a self,
+        repository: &'a RepositoryName,
         deadline: Instant,
-    ) -> Result<Option<HeaderValue>, UpstreamError> {
-        let registry = &self.inner.registry;
-        if !registry.tokens.has_credentials() {
-            return Ok(None);
-        }
-        let last = self.last_operator_token(repository).await;
-        let wait = match &last {
-            // Reading the credentials may run a helper, which is too slow for every request.
-            Some(last) if last.is_valid() => return Ok(Some(last.header.clone())),
-            Some(_) if self.status(Some(repository)).is_silent => {
-                registry.transport.failures.hosts.short_wait()
+    ) -> BoxFuture<'a, Result<Option<HeaderValue>, UpstreamError>> {
+        Box::pin(async move {
+            let registry = &self.inner.registry;
+            if !registry.tokens.has_credentials() {
+                return Ok(None);
             }
-            // The last header needs time for a request of its own.
-            Some(_) => (deadline - Instant::now()) * 2 / 5,
-            None => deadline - Instant::now(),
-        };
-        let signed_in = timeout(wait, Box::pin(self.operator_sign_in(repository))).await;
-        signed_in.unwrap_or(Err(UpstreamFault::TimedOut(wait))).or_else(|fault| {
-        let last = last.filter(|_| fault.is_outage());
-        let error = self.inner.to_error(fault);
-        tracing::warn!(%repository, error = %with_causes(&error), "cannot sign in with the configured credentials");
-        last.map(|last| Some(last.header.clone())).ok_or(error)
-    })
+            let last = self.last_operator_token(repository).await;
+            let wait = match &last {
+                // Reading the credentials may run a helper, which is too slow for every request.
+                Some(last) if last.is_valid() => return Ok(Some(last.header.clone())),
+                Some(_) if self.status(Some(repository)).is_silent => {
+                    registry.transport.failures.hosts.short_wait()
+                }
+                // The last header needs time for a request of its own.
+                Some(_) => (deadline - Instant::now()) * 2 / 5,
+                None => deadline - Instant::now(),
+            };
+            let signed_in = timeout(wait, self.operator_sign_in(repository)).await;
+            signed_in.unwrap_or(Err(UpstreamFault::TimedOut(wait))).or_else(|fault| {
+            let last = last.filter(|_| fault.is_outage());
+            let error = self.inner.to_error(fault);
+            tracing::warn!(%repository, error = %with_causes(&error), "cannot sign in with the configured credentials");
+            last.map(|last| Some(last.header.clone())).ok_or(error)
+        })
+        })
     }
 }
 

@@ -10,6 +10,7 @@ use darner_proto::name::RepositoryName;
 use darner_proto::peer::FailureCause;
 use darner_service::secret::Secret;
 use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::{sleep, timeout};
@@ -94,48 +95,52 @@ impl RegistryAccount {
 impl Upstream {
     /// Signs in as a client would, with its account or anonymously, to read `repository`. Without a repository it only checks the
     /// account. `None` if that client would send the registry no credential.
-    pub async fn sign_in(
-        &self,
-        repository: Option<&RepositoryName>,
-        account: Option<&RegistryAccount>,
-    ) -> Result<Option<SignedIn>, LoginFailure> {
-        let registry = &self.inner.registry;
-        let name = repository.map(|name| registry.transport.origin.repository(name));
-        let (fault, is_of_registry) = match self.challenge_for(repository).await {
-            Ok(None) => return Ok(None),
-            Ok(Some(challenge)) => {
-                match retried(|| answer(&registry.transport, name.as_deref(), &challenge, account))
+    pub fn sign_in<'a>(
+        &'a self,
+        repository: Option<&'a RepositoryName>,
+        account: Option<&'a RegistryAccount>,
+    ) -> BoxFuture<'a, Result<Option<SignedIn>, LoginFailure>> {
+        Box::pin(async move {
+            let registry = &self.inner.registry;
+            let name = repository.map(|name| registry.transport.origin.repository(name));
+            let (fault, is_of_registry) = match self.challenge_for(repository).await {
+                Ok(None) => return Ok(None),
+                Ok(Some(challenge)) => {
+                    match retried(|| {
+                        answer(&registry.transport, name.as_deref(), &challenge, account)
+                    })
                     .await
-                {
-                    Ok(signed_in) => return Ok(signed_in),
-                    // The token service may stand behind the registry's gateway.
-                    Err(fault) if fault.is_missing() => match registry.check_route().await {
-                        Ok(()) => (fault, false),
-                        Err(unrouted) => (unrouted, true),
-                    },
-                    Err(fault) => {
-                        let is_of_registry = fault.unconnected() == Some(HostRole::Registry);
-                        (fault, is_of_registry)
+                    {
+                        Ok(signed_in) => return Ok(signed_in),
+                        // The token service may stand behind the registry's gateway.
+                        Err(fault) if fault.is_missing() => match registry.check_route().await {
+                            Ok(()) => (fault, false),
+                            Err(unrouted) => (unrouted, true),
+                        },
+                        Err(fault) => {
+                            let is_of_registry = fault.unconnected() == Some(HostRole::Registry);
+                            (fault, is_of_registry)
+                        }
                     }
                 }
+                Err(fault) => (fault, true),
+            };
+            if let UpstreamFault::Status(status) = fault
+                && matches!(status.as_u16(), 400 | 401 | 403)
+            {
+                return Err(LoginFailure::Refused(status));
             }
-            Err(fault) => (fault, true),
-        };
-        if let UpstreamFault::Status(status) = fault
-            && matches!(status.as_u16(), 400 | 401 | 403)
-        {
-            return Err(LoginFailure::Refused(status));
-        }
-        if let Some(name) = name.filter(|_| !is_of_registry) {
-            // The token service may have moved.
-            registry.challenges.forget(&name).await;
-        }
-        let error = self.inner.to_error(fault);
-        tracing::warn!(error = %with_causes(&error), "cannot sign in for a client");
-        Err(if is_of_registry {
-            LoginFailure::Registry(error.failure_cause())
-        } else {
-            LoginFailure::TokenService(error.failure_cause())
+            if let Some(name) = name.filter(|_| !is_of_registry) {
+                // The token service may have moved.
+                registry.challenges.forget(&name).await;
+            }
+            let error = self.inner.to_error(fault);
+            tracing::warn!(error = %with_causes(&error), "cannot sign in for a client");
+            Err(if is_of_registry {
+                LoginFailure::Registry(error.failure_cause())
+            } else {
+                LoginFailure::TokenService(error.failure_cause())
+            })
         })
     }
 

@@ -10,6 +10,7 @@ use darner_proto::id::Host;
 use darner_proto::manager::Configuration;
 use darner_proto::wire;
 use darner_proto::wire::manager_client::ManagerClient;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -105,30 +106,32 @@ impl ManagerSession {
     }
 
     /// Runs until the process drains, then deregisters.
-    pub(super) async fn run(self, shutdown: ProcessShutdown) {
-        let Self {
-            client,
-            host: advertised,
-            channel,
-            mut known,
-            links,
-        } = self;
-        let host = advertised.configured();
-        let mut pulls = PullsReporter::new(&links.pulls, host, channel.clone());
-        let running = async {
-            tokio::join!(
-                attend(&client, &advertised, &mut known, &links),
-                advertised.follow_interfaces(),
-                links.holdings.report(channel, host),
-                pulls.report(),
-            )
-        };
-        tokio::select! {
-            () = shutdown.draining() => {}
-            _ = running => {}
-        }
-        pulls.flush().await;
-        deregister(client, host).await;
+    pub(super) fn run(self, shutdown: ProcessShutdown) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Self {
+                client,
+                host: advertised,
+                channel,
+                mut known,
+                links,
+            } = self;
+            let host = advertised.configured();
+            let mut pulls = PullsReporter::new(&links.pulls, host, channel.clone());
+            let running = async {
+                tokio::join!(
+                    attend(&client, &advertised, &mut known, &links),
+                    advertised.follow_interfaces(),
+                    links.holdings.report(channel, host),
+                    pulls.report(),
+                )
+            };
+            tokio::select! {
+                () = shutdown.draining() => {}
+                _ = running => {}
+            }
+            pulls.flush().await;
+            deregister(client, host).await;
+        })
     }
 }
 

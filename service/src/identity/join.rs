@@ -21,6 +21,7 @@ use darner_proto::timeouts;
 use darner_proto::trust::{self, Trust};
 use darner_proto::wire;
 use darner_proto::wire::authority_client::AuthorityClient;
+use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -83,28 +84,30 @@ pub enum JoinError {
     Write { path: PathBuf, why: String },
 }
 
-pub(super) async fn open(
-    settings: &Settings,
+pub(super) fn open<'a>(
+    settings: &'a Settings,
     role: PeerRole,
-    metrics: &IdentityMetrics,
-    shutdown: &ProcessShutdown,
-) -> Result<ProcessIdentity, IdentityError> {
-    let (member, manager, files) = join_settings(settings, role)?;
-    let (material, trust) = first_certificate(settings, member, manager, &files).await?;
-    let identity = ProcessIdentity::new(material, trust, false, metrics);
-    let identity = identity.map_err(|source| unusable(&files, source))?;
-    let endpoint = Endpoint::from_shared(manager.clone())
-        .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?;
-    let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
-    let renewing = ManagerIssuer {
-        channel: endpoint.connect_with_connector_lazy(connector),
-        identity: identity.clone(),
-        settings: settings.clone(),
-        role: member,
-        manager: manager.clone(),
-    };
-    identity.maintain(Arc::new(renewing), Some(files), shutdown);
-    Ok(identity)
+    metrics: &'a IdentityMetrics,
+    shutdown: &'a ProcessShutdown,
+) -> BoxFuture<'a, Result<ProcessIdentity, IdentityError>> {
+    Box::pin(async move {
+        let (member, manager, files) = join_settings(settings, role)?;
+        let (material, trust) = first_certificate(settings, member, manager, &files).await?;
+        let identity = ProcessIdentity::new(material, trust, false, metrics);
+        let identity = identity.map_err(|source| unusable(&files, source))?;
+        let endpoint = Endpoint::from_shared(manager.clone())
+            .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?;
+        let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
+        let renewing = ManagerIssuer {
+            channel: endpoint.connect_with_connector_lazy(connector),
+            identity: identity.clone(),
+            settings: settings.clone(),
+            role: member,
+            manager: manager.clone(),
+        };
+        identity.maintain(Arc::new(renewing), Some(files), shutdown);
+        Ok(identity)
+    })
 }
 
 /// Checks that this process has a stored certificate, or a token to join with.

@@ -9,6 +9,7 @@ use darner_proto::outage::answer::OutageAnswer;
 use darner_proto::outage::tags::TagClaim;
 use darner_proto::peer::ResolveTarget;
 use darner_service::clock::now_ms;
+use futures_util::future::BoxFuture;
 
 use super::holder::{ContentPlace, HolderRules, OpenContent, OutageHolding};
 use crate::ContentService;
@@ -22,33 +23,35 @@ pub(super) enum HolderAnswer {
 
 impl ContentService {
     /// Answers another node.
-    pub async fn answer_in_outage(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> Option<OutageAnswer> {
-        let rules = HolderRules::of(self).filter(|_| self.opens_in_outage(repository))?;
-        let (sharing, registry) = (&rules.private.sharing, &repository.registry);
-        let upstream = self.0.resolver.upstreams().get(registry)?;
-        // A name that is not held costs the registry no probe.
-        rules
-            .holding(repository, target)
-            .filter(|_| sharing.is_shared(registry))?;
-        self.0.outage.is_down(&upstream).await.then_some(())?;
-        let answer = match rules.give(repository, target).await? {
-            HolderAnswer::Message(answer) => answer,
-            HolderAnswer::Stored(blob) => OutageAnswer::Key {
-                size: blob.size(),
-                secret: sharing.give_key(registry, &blob).await?.secret(),
-            },
-        };
-        if !matches!(
-            answer,
-            OutageAnswer::Withdrawn { .. } | OutageAnswer::Public
-        ) {
-            self.0.outage.count("node");
-        }
-        Some(answer)
+    pub fn answer_in_outage<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
+    ) -> BoxFuture<'a, Option<OutageAnswer>> {
+        Box::pin(async move {
+            let rules = HolderRules::of(self).filter(|_| self.opens_in_outage(repository))?;
+            let (sharing, registry) = (&rules.private.sharing, &repository.registry);
+            let upstream = self.0.resolver.upstreams().get(registry)?;
+            // A name that is not held costs the registry no probe.
+            rules
+                .holding(repository, target)
+                .filter(|_| sharing.is_shared(registry))?;
+            self.0.outage.is_down(&upstream).await.then_some(())?;
+            let answer = match rules.give(repository, target).await? {
+                HolderAnswer::Message(answer) => answer,
+                HolderAnswer::Stored(blob) => OutageAnswer::Key {
+                    size: blob.size(),
+                    secret: sharing.give_key(registry, &blob).await?.secret(),
+                },
+            };
+            if !matches!(
+                answer,
+                OutageAnswer::Withdrawn { .. } | OutageAnswer::Public
+            ) {
+                self.0.outage.count("node");
+            }
+            Some(answer)
+        })
     }
 }
 

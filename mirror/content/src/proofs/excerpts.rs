@@ -15,6 +15,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::timeouts;
 use futures_util::TryStreamExt as _;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -144,19 +145,24 @@ impl ContentService {
     }
 
     /// This node's own excerpt. Concurrent callers share one request, and failures are not cached.
-    pub async fn excerpt(&self, request: &ExcerptRequest) -> Result<Excerpt, ProofFailure> {
-        let read = async {
-            timeout(READ_TIMEOUT, Box::pin(self.read_excerpt(request)))
+    pub fn excerpt<'a>(
+        &'a self,
+        request: &'a ExcerptRequest,
+    ) -> BoxFuture<'a, Result<Excerpt, ProofFailure>> {
+        Box::pin(async move {
+            let read = async {
+                timeout(READ_TIMEOUT, Box::pin(self.read_excerpt(request)))
+                    .await
+                    .unwrap_or(Err(ProofFailure::Unavailable))
+            };
+            self.0
+                .proofs
+                .excerpts
+                .read
+                .try_get_with(request.clone(), read)
                 .await
-                .unwrap_or(Err(ProofFailure::Unavailable))
-        };
-        self.0
-            .proofs
-            .excerpts
-            .read
-            .try_get_with(request.clone(), read)
-            .await
-            .map_err(|failure| *failure)
+                .map_err(|failure| *failure)
+        })
     }
 
     async fn read_excerpt(&self, request: &ExcerptRequest) -> Result<Excerpt, ProofFailure> {

@@ -125,13 +125,9 @@ impl ContentService {
             || store.senders(&digest).is_presumed()
             || occasion == ProofOccasion::Pull
                 && matches!(
-                    Box::pin(resolver.look_up(
-                        repository,
-                        &target,
-                        Asker::Client,
-                        &background_budget()
-                    ))
-                    .await,
+                    resolver
+                        .look_up(repository, &target, Asker::Client, &background_budget())
+                        .await,
                     LookupAnswer::Found(_)
                 )
     }

@@ -14,6 +14,7 @@ use darner_mirror_upstream::{
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::{HeaderValue, header};
 use tokio::time::Instant;
@@ -107,15 +108,17 @@ pub(super) async fn open_origin(
 
 /// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read with a client's
 /// credential that upstream recently accepted.
-pub async fn open_blob(
-    upstreams: &Upstreams,
-    credentials: Option<&CredentialCache>,
-    repository: &Repository,
-    digest: &Digest,
+pub fn open_blob<'a>(
+    upstreams: &'a Upstreams,
+    credentials: Option<&'a CredentialCache>,
+    repository: &'a Repository,
+    digest: &'a Digest,
     (range, size): (Range<u64>, u64),
-) -> Result<BlobBody, ReadError> {
-    let request = BlobRangeRequest::new(upstreams, repository, digest, (range, size))?;
-    request.open(upstreams, credentials).await
+) -> BoxFuture<'a, Result<BlobBody, ReadError>> {
+    Box::pin(async move {
+        let request = BlobRangeRequest::new(upstreams, repository, digest, (range, size))?;
+        request.open(upstreams, credentials).await
+    })
 }
 
 #[derive(Clone)]

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
 use darner_mirror_frontend::refusal::TextRefusal;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout_at;
 
@@ -29,43 +30,45 @@ const PER_RESPONSE_HEADERS: [HeaderName; 2] = [
 const DARNER_HEADER_PREFIX: &str = "darner-";
 
 impl FileFront {
-    pub(crate) async fn pass(
-        &self,
-        request: &FileRequest<'_>,
+    pub(crate) fn pass<'a>(
+        &'a self,
+        request: &'a FileRequest<'_>,
         body: Option<Body>,
-    ) -> Result<Response<Body>, TextRefusal> {
-        let headers = end_to_end(request.headers);
-        let has_body = body.is_some();
-        let body = body.map(|body| {
-            let chunks = body.into_data_stream();
-            chunks.map_err(std::io::Error::other).boxed()
-        });
-        let passed = self
-            .hosts()
-            .pass(request.method.clone(), request.url, headers, body);
-        // There is no time limit on the client's own upload.
-        let passed = if has_body {
-            Ok(passed.await)
-        } else {
-            timeout_at(request.deadline, passed).await
-        };
-        let answer = match passed {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => return Err(error.into()),
-            Err(_) => {
-                let message = "its host did not answer in time";
-                return Err(TextRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
+    ) -> BoxFuture<'a, Result<Response<Body>, TextRefusal>> {
+        Box::pin(async move {
+            let headers = end_to_end(request.headers);
+            let has_body = body.is_some();
+            let body = body.map(|body| {
+                let chunks = body.into_data_stream();
+                chunks.map_err(std::io::Error::other).boxed()
+            });
+            let passed = self
+                .hosts()
+                .pass(request.method.clone(), request.url, headers, body);
+            // There is no time limit on the client's own upload.
+            let passed = if has_body {
+                Ok(passed.await)
+            } else {
+                timeout_at(request.deadline, passed).await
+            };
+            let answer = match passed {
+                Ok(Ok(answer)) => answer,
+                Ok(Err(error)) => return Err(error.into()),
+                Err(_) => {
+                    let message = "its host did not answer in time";
+                    return Err(TextRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
+                }
+            };
+            if request.method.is_safe() {
+                self.files
+                    .check_url(request.method, request.url, &answer.headers)?;
             }
-        };
-        if request.method.is_safe() {
-            self.files
-                .check_url(request.method, request.url, &answer.headers)?;
-        }
-        self.metrics.answered(FileOutcome::Straight);
-        let mut response = Response::new(Body::from_stream(answer.body));
-        *response.status_mut() = answer.status;
-        *response.headers_mut() = end_to_end(&answer.headers);
-        Ok(response)
+            self.metrics.answered(FileOutcome::Straight);
+            let mut response = Response::new(Body::from_stream(answer.body));
+            *response.status_mut() = answer.status;
+            *response.headers_mut() = end_to_end(&answer.headers);
+            Ok(response)
+        })
     }
 }
 

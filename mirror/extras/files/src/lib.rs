@@ -50,6 +50,7 @@ use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RouteTo;
 use futures_util::TryStreamExt as _;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
@@ -111,15 +112,17 @@ impl FileFront {
 
     /// Answers a request by the route for its URL, or by `otherwise` if there is none. `body` is
     /// the request's body.
-    pub async fn answer(
-        &self,
-        request: &FileRequest<'_>,
+    pub fn answer<'a>(
+        &'a self,
+        request: &'a FileRequest<'_>,
         otherwise: RouteTo,
         body: Option<Body>,
-        outlet: &BodyOutlet,
-    ) -> Response<Body> {
-        let answered = self.answered(request, otherwise, body, outlet).await;
-        answered.unwrap_or_else(|refusal| self.refused(request, refusal))
+        outlet: &'a BodyOutlet,
+    ) -> BoxFuture<'a, Response<Body>> {
+        Box::pin(async move {
+            let answered = self.answered(request, otherwise, body, outlet).await;
+            answered.unwrap_or_else(|refusal| self.refused(request, refusal))
+        })
     }
 
     pub async fn forward(&self, request: &FileRequest<'_>, body: Option<Body>) -> Response<Body> {

@@ -19,6 +19,7 @@ use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -153,22 +154,28 @@ impl AccessChecker {
     }
 
     /// Upstream's answer to the request, or that of an earlier one under a grant. It waits as long as upstream takes.
-    pub async fn ask(&self, request: AccessRequest, budget: &RequestBudget) -> OwnAnswer {
-        if let Some(known) = self.under_grant(&request) {
-            return OwnAnswer::Granted(GrantedContent::recorded(request, known));
-        }
-        let Some(upstream) = self.upstreams.get(&request.repository.registry) else {
-            return OwnAnswer::Outage(FailureCause::Other);
-        };
-        match request.target {
-            ResolveTarget::Manifest(_) => {
-                self.ask_for_manifest(&upstream.within(budget), request)
-                    .await
+    pub fn ask<'a>(
+        &'a self,
+        request: AccessRequest,
+        budget: &'a RequestBudget,
+    ) -> BoxFuture<'a, OwnAnswer> {
+        Box::pin(async move {
+            if let Some(known) = self.under_grant(&request) {
+                return OwnAnswer::Granted(GrantedContent::recorded(request, known));
             }
-            ResolveTarget::Blob(digest) => {
-                self.ask_for_blob(&upstream, request, digest, budget).await
+            let Some(upstream) = self.upstreams.get(&request.repository.registry) else {
+                return OwnAnswer::Outage(FailureCause::Other);
+            };
+            match request.target {
+                ResolveTarget::Manifest(_) => {
+                    self.ask_for_manifest(&upstream.within(budget), request)
+                        .await
+                }
+                ResolveTarget::Blob(digest) => {
+                    self.ask_for_blob(&upstream, request, digest, budget).await
+                }
             }
-        }
+        })
     }
 
     /// What the client may have while upstream is unreachable. `is_public` says whether a repository has public content.

@@ -173,7 +173,7 @@ impl ClientLogins {
     ) -> impl Future<Output = LoginOutcome> + Send + 'static {
         let (sessions, with_accounts) = (self.sessions.clone(), self.with_accounts.clone());
         async move {
-            let signed_in = Box::pin(upstream.sign_in(Some(&key.0.name), account.as_ref())).await;
+            let signed_in = upstream.sign_in(Some(&key.0.name), account.as_ref()).await;
             if let Err(LoginFailure::Refused(_)) = signed_in {
                 sessions.invalidate(&key).await;
             }

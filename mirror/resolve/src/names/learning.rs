@@ -9,6 +9,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::Manifest;
 use darner_proto::peer::ResolveTarget;
+use futures_util::future::BoxFuture;
 
 use super::{Asker, HeldName, LookupAnswer, RenewalOutcome, Resolver, background_budget, children};
 
@@ -59,53 +60,57 @@ impl RuntimeManifest {
 impl Resolver {
     /// Records that an image is part of a repository, if the registry has its manifest and its configuration there. That says
     /// nothing about its layers.
-    pub async fn learn_image(
-        &self,
-        repository: &Repository,
-        manifest: &RuntimeManifest,
-    ) -> LearnImageOutcome {
-        let is_mirrored = self.nodes.records.upstreams.has(&repository.registry);
-        let Some(config) = children::config(&manifest.bytes).filter(|_| is_mirrored) else {
-            return LearnImageOutcome::Known;
-        };
-        match self.learn(repository, &ResolveTarget::Blob(config)).await {
-            LearnImageOutcome::Public => self.learn_manifest(repository, manifest).await,
-            other => other,
-        }
+    pub fn learn_image<'a>(
+        &'a self,
+        repository: &'a Repository,
+        manifest: &'a RuntimeManifest,
+    ) -> BoxFuture<'a, LearnImageOutcome> {
+        Box::pin(async move {
+            let is_mirrored = self.nodes.records.upstreams.has(&repository.registry);
+            let Some(config) = children::config(&manifest.bytes).filter(|_| is_mirrored) else {
+                return LearnImageOutcome::Known;
+            };
+            match self.learn(repository, &ResolveTarget::Blob(config)).await {
+                LearnImageOutcome::Public => self.learn_manifest(repository, manifest).await,
+                other => other,
+            }
+        })
     }
 
     /// Records a name under which the runtime has `manifest`, if [`Resolver::learn_image`] has found that manifest or one that
     /// it lists to be public. From then on it is [renewed](super::renewal) like any other.
-    pub async fn learn_name(
-        &self,
-        repository: &Repository,
-        reference: &Reference,
-        manifest: &RuntimeManifest,
-    ) -> LearnImageOutcome {
-        let records = &self.nodes.records;
-        let is_public = |it: Digest| records.has_record(repository, &by_digest(it));
-        let mut outcome = LearnImageOutcome::Known;
-        if !is_public(manifest.digest) {
-            let index = Manifest::parse(&manifest.bytes);
-            if !index.is_ok_and(|it| it.manifests().any(|it| is_public(it.digest))) {
+    pub fn learn_name<'a>(
+        &'a self,
+        repository: &'a Repository,
+        reference: &'a Reference,
+        manifest: &'a RuntimeManifest,
+    ) -> BoxFuture<'a, LearnImageOutcome> {
+        Box::pin(async move {
+            let records = &self.nodes.records;
+            let is_public = |it: Digest| records.has_record(repository, &by_digest(it));
+            let mut outcome = LearnImageOutcome::Known;
+            if !is_public(manifest.digest) {
+                let index = Manifest::parse(&manifest.bytes);
+                if !index.is_ok_and(|it| it.manifests().any(|it| is_public(it.digest))) {
+                    return outcome;
+                }
+                outcome = self.learn_manifest(repository, manifest).await;
+                if outcome != LearnImageOutcome::Public {
+                    return outcome;
+                }
+            }
+            let Reference::Tag(tag) = reference else {
+                return outcome;
+            };
+            let known = records.store.tag(repository, tag);
+            if known.is_some_and(|it| {
+                it.digest == manifest.digest || it.checked_ms > manifest.pulled_ms
+            }) {
                 return outcome;
             }
-            outcome = self.learn_manifest(repository, manifest).await;
-            if outcome != LearnImageOutcome::Public {
-                return outcome;
-            }
-        }
-        let Reference::Tag(tag) = reference else {
-            return outcome;
-        };
-        let known = records.store.tag(repository, tag);
-        if known
-            .is_some_and(|it| it.digest == manifest.digest || it.checked_ms > manifest.pulled_ms)
-        {
-            return outcome;
-        }
-        let name = manifest.named(repository, reference.clone());
-        self.renew(&name).await.into()
+            let name = manifest.named(repository, reference.clone());
+            self.renew(&name).await.into()
+        })
     }
 
     async fn learn_manifest(

@@ -20,6 +20,7 @@ use darner_proto::peer::{
 };
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::freshness::millis;
@@ -86,15 +87,17 @@ impl HeldName {
 
 impl Resolver {
     /// Has a seed renew the name. This node does so itself if that brings no recent answer.
-    pub async fn renew(&self, name: &HeldName) -> RenewalOutcome {
-        if let Some(outcome) = Box::pin(self.renew_at_seed(name)).await {
-            return outcome;
-        }
-        match Box::pin(self.renew_here(name, name.pulled_ms)).await {
-            Ok(at_ms) => RenewalOutcome::Exists(at_ms),
-            Err(RenewalFailure::Refused) => RenewalOutcome::Refused,
-            Err(RenewalFailure::Failed(_)) => RenewalOutcome::Unanswered,
-        }
+    pub fn renew<'a>(&'a self, name: &'a HeldName) -> BoxFuture<'a, RenewalOutcome> {
+        Box::pin(async move {
+            if let Some(outcome) = Box::pin(self.renew_at_seed(name)).await {
+                return outcome;
+            }
+            match Box::pin(self.renew_here(name, name.pulled_ms)).await {
+                Ok(at_ms) => RenewalOutcome::Exists(at_ms),
+                Err(RenewalFailure::Refused) => RenewalOutcome::Refused,
+                Err(RenewalFailure::Failed(_)) => RenewalOutcome::Unanswered,
+            }
+        })
     }
 
     async fn renew_at_seed(&self, name: &HeldName) -> Option<RenewalOutcome> {
@@ -317,7 +320,7 @@ impl Resolver {
         {
             return Ok(());
         }
-        match Box::pin(self.check(repository, &target)).await {
+        match self.check(repository, &target).await {
             LookupAnswer::Found(_) => Ok(()),
             other => Err(failure_of(&other)),
         }

@@ -99,7 +99,7 @@ impl RelayService {
             Caller::operator()
         };
         let target = ResolveTarget::Blob(*digest);
-        let blob = Box::pin(self.content.resolve(repository, &target, caller)).await;
+        let blob = self.content.resolve(repository, &target, caller).await;
         let blob = blob.map_err(|error| match error {
             _ if error.is_about_credentials() => SiteRefusal::Denied,
             ResolveError::Blocked => SiteRefusal::Blocked,
