@@ -99,13 +99,7 @@ mod timed {
                 runtime.unpacked_layers(&image)?;
             }
             drop(runtimes);
-            let ratio = upstream.request_log().ratio(&image);
-            println!("{ratio} of the image left upstream");
-            ensure!(
-                ratio <= 1.01,
-                "{ratio}:\n{}",
-                upstream.request_log().describe()
-            );
+            upstream.check_read_once(&image)?;
             upstream.off();
             let sent = upstream.request_log().blob_bytes(&image);
             let seventh = members::join(scene, &upstream, "member-7", Some(&members[3])).await?;
