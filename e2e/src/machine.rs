@@ -1,9 +1,11 @@
 //! Paths on this machine: the build directory, the tested binary, tools. Also free ports.
 
 use std::io::Write as _;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use tokio::net::{TcpListener, TcpSocket};
 
 pub fn workspace() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -109,31 +111,36 @@ pub fn number_setting(name: &str) -> Result<Option<u64>> {
 /// A port outside the range that the kernel uses for outgoing connections and for port 0, so that
 /// no other process takes it while its owner restarts.
 pub fn fixed_port() -> Result<String> {
-    use std::net::TcpListener;
     use std::sync::atomic::{AtomicU16, Ordering};
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = u16::try_from(std::process::id() % 100)? * 100;
     for _ in 0..2000 {
         let port = 12_000 + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
-        let address = format!("127.0.0.1:{port}");
-        if TcpListener::bind(&address).is_ok() {
-            return Ok(address);
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        if is_free(address) {
+            return Ok(address.to_string());
         }
     }
     anyhow::bail!("no free port from 12000 to 32000")
 }
 
-/// Listens on such a port. A port that was free a moment ago may be in use for a moment, since a
-/// program that another test is starting inherits all open files until it runs.
-pub async fn listener() -> Result<tokio::net::TcpListener> {
-    let mut last = anyhow::anyhow!("no port was tried");
-    for _ in 0..10 {
-        match tokio::net::TcpListener::bind(fixed_port()?).await {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last = error.into(),
-        }
-    }
-    Err(last)
+/// Listens on such a port.
+pub async fn listener() -> Result<TcpListener> {
+    Ok(TcpListener::bind(fixed_port()?).await?)
+}
+
+/// Whether a server could listen at this IPv4 address.
+pub fn is_free(address: SocketAddr) -> bool {
+    probe(address).is_ok()
+}
+
+/// A program that another test is starting inherits all open sockets until it runs. So this one does not listen: such a
+/// copy of it would keep the address from its server.
+fn probe(address: SocketAddr) -> std::io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 fn profile_directory(executable: &Path) -> Result<PathBuf> {
@@ -144,4 +151,17 @@ fn profile_directory(executable: &Path) -> Result<PathBuf> {
         deps
     };
     Ok(profile.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_that_stays_open_leaves_the_port_to_a_server() {
+        let address: SocketAddr = fixed_port().unwrap().parse().unwrap();
+        let _inherited = probe(address).unwrap();
+        let _server = std::net::TcpListener::bind(address).unwrap();
+        assert!(!is_free(address));
+    }
 }

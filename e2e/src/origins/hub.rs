@@ -130,10 +130,6 @@ impl ModelHub {
             (VOCABULARY, noise(3, 700 << 10).into()),
             (WEIGHTS, noise(7, 24 << 20).into()),
         ]);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()?;
         let (hub, storage) = (listener()?, listener()?);
         let address = hub.local_addr()?;
         let listed = files
@@ -155,6 +151,11 @@ impl ModelHub {
             storage: format!("http://{}", storage.local_addr()?),
             ..HubState::default()
         });
+        // An error after this point would drop the runtime, which panics in a test.
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         let router = Router::new()
             .fallback(api::handle)
             .with_state(state.clone());

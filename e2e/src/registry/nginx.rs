@@ -1,7 +1,7 @@
 //! nginx in front of a registry, as Docker Hub with names and certificates for tests, or as a
 //! registry that stores its blobs on another host. For a strict registry see [`crate::registry::strict`].
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -220,7 +220,7 @@ fn free_https_address() -> Result<SocketAddr> {
             let number = std::process::id() + NEXT.fetch_add(1, Ordering::Relaxed);
             let [.., high, low] = number.to_be_bytes();
             let address = SocketAddr::from(([127, 77, high, low], 443));
-            TcpListener::bind(address).ok().map(|_| address)
+            machine::is_free(address).then_some(address)
         })
         .context("no loopback address with a free port 443")
 }
