@@ -177,15 +177,14 @@ impl IndexWriter {
             if queue.closing && queue.waiting.is_empty() {
                 return None;
             }
-            let left = match queue.since {
-                Some(since) => WRITE_WITHIN.saturating_sub(since.elapsed()),
-                None => WRITE_WITHIN,
-            };
-            let due = queue.urgent || queue.closing || (queue.since.is_some() && left.is_zero());
-            if due {
+            if queue.urgent || queue.closing {
                 break;
             }
-            self.0.wake.wait_for(&mut queue, left);
+            match queue.since.map(|since| since + WRITE_WITHIN) {
+                Some(due_at) if due_at <= Instant::now() => break,
+                Some(due_at) => _ = self.0.wake.wait_until(&mut queue, due_at),
+                None => self.0.wake.wait(&mut queue),
+            }
         }
         queue.writing = std::mem::take(&mut queue.waiting);
         queue.waiting_bytes = 0;
