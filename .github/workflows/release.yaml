@@ -1,4 +1,4 @@
-# A tag such as v0.4.0 passes the gate, and then publishes the packages, and the signed image and chart.
+# A tag such as v0.5.0 passes the gate, and then publishes the packages, and the signed image and chart.
 name: release
 on:
   push: { tags: ["v*"] }
