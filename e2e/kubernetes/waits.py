@@ -103,7 +103,7 @@ def check_pending_mirror() -> None:
     wait_for("the pending mirror", TIMEOUT, lambda: "Insufficient cpu" in darner("status", check=False))
     status = darner("status", check=False)
     assert "degraded: the mirror's pod is Pending" in status and "mirror.resources" in status, status
-    assert " 1/2 " in status and "nodes rm" not in status, status
+    assert " 3/4 " in status and "nodes rm" not in status, status
 
 
 def pod_waits(cluster: Cluster) -> None:

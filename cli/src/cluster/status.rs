@@ -62,7 +62,11 @@ const STATUS: CliTable<ClusterStatus> = CliTable {
     columns: &[
         column("HEALTH", Keep, |it| it.overview.text("/health")),
         column("NODES UP", Keep, |it| {
-            let (up, all) = it.overview.up_of_all();
+            // Scripts wait for a count that includes the seeds, so a pipe gets that one.
+            let (up, all) = match terminal::size() {
+                Some(_) => it.overview.up_of_all(),
+                None => (it.overview.nodes_up, it.overview.nodes),
+            };
             cells::fraction(up, all)
         }),
         column("SEEDS", Keep, |it| it.overview.seeds.to_string()),

@@ -157,6 +157,17 @@ fn tables_are_the_committed_ones() {
 }
 
 #[test]
+fn status_counts_seeds_as_nodes_only_in_a_pipe() {
+    let mut api: Value = serde_json::from_str(include_str!("output/api.json")).unwrap();
+    api["GET overview"]["cluster_seeds"] = json!(1);
+    let user = LoggedInUser::at_manager_with(api);
+    assert!(stdout(user.run("status")).contains(" 2/3 "));
+    if terminal::is_available() {
+        assert!(user.screen("status").contains(" 1/2 "));
+    }
+}
+
+#[test]
 fn every_result_has_a_json_form() {
     let user = LoggedInUser::at_mock_manager();
     for line in COMMANDS.into_iter().chain(["top --times 1"]) {

@@ -45,10 +45,10 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
         };
         ensure!(leave().await.is_err(), "a running mirror has left");
         cluster.mirrors[0].stop().await?;
-        prints(scene, "status", 0, &["ok 1/2", "mirror-1 is away"]).await?;
+        prints(scene, "status", 0, &["ok 2/3", "mirror-1 is away"]).await?;
         cluster.mirrors[1].kill()?;
         let dead = [
-            "degraded 0/2",
+            "degraded 1/3",
             "mirror-2 is down",
             "darner nodes rm mirror-2",
         ];
@@ -100,6 +100,6 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
         prints(scene, &format!("job wait {job}"), 0, &["mirror-2 left"]).await?;
         cluster.mirrors[1].restart().await?;
         prints(scene, "nodes", 0, &["mirror-2 mirror up"]).await?;
-        prints(scene, "status", 0, &["ok 1/1"]).await
+        prints(scene, "status", 0, &["ok 2/2"]).await
     });
 }
