@@ -62,7 +62,6 @@ async fn long_manifests_in_memory_count_until_they_were_sent() {
     let path = long_manifest(&fake);
     let change = |settings: &mut Settings| {
         settings.registry.max_requests = 1;
-        settings.registry.first_byte_timeout = Duration::from_secs(2);
         settings.store.capacity = Some(1 << 20);
     };
     let front = RegistryFront::with(&fake, change).await;
