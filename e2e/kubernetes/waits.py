@@ -8,6 +8,7 @@ import time
 
 import image
 from cluster import PLACE, Cluster, Node, push, run, wait_for
+from endless_pulls import Pulls
 from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_4, helm, kubectl, released_chart, run_and_roll_out, served
 from starts import TIMEOUT, apply, create_team, darner, events, log_in, pod, team, uninstall, wait_until_ready
 
@@ -132,7 +133,7 @@ def pod_waits(cluster: Cluster) -> None:
 
 
 def from_version_0_4(cluster: Cluster) -> None:
-    """Helm 3 and 4 upgrade version 0.4.0 and keep its values. Its manager opens the database after a rollback."""
+    """Helm 3 and 4 upgrade version 0.4.0 while nodes pull, and keep its values. A rollback keeps the database."""
     uninstall()
     old = released_chart(VERSION_0_4)
     values = ["--set=seed.replicas=1,seed.persistence.size=2Gi,mirror.capacity=3GiB", *VALUES[1:]]
@@ -142,7 +143,8 @@ def from_version_0_4(cluster: Cluster) -> None:
             log_in()
         # A manager that lacks the permission for events works as before.
         denied = ["--set=pullEvents.enabled=false,manager.settings.kubernetes.pull_events=true"] * (program == HELM_4)
-        helm("upgrade", KEEP, "--set=image.tag=", *denied, values=[], program=program)
+        with Pulls("helm upgrade", cluster.nodes):
+            helm("upgrade", KEEP, "--set=image.tag=", *denied, values=[], program=program)
         assert f"{IMAGE}:{OLD_TAG}" not in kubectl("get", "daemonsets,deployments,statefulsets", "--output=json")
         assert 'capacity = "3GiB"' in kubectl(
             "get", "configmap", "darner-settings", "--output=jsonpath={.data.mirror\\.toml}"
@@ -151,7 +153,8 @@ def from_version_0_4(cluster: Cluster) -> None:
         assert "TOOK" in darner("pulls")
         wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
         assert ("permission to watch events" in kubectl("logs", "deployment/darner-manager")) == bool(denied)
-        run_and_roll_out(program, "rollback", "darner", "--namespace=darner")
+        with Pulls("helm rollback", cluster.nodes):
+            run_and_roll_out(program, "rollback", "darner", "--namespace=darner")
         assert "admin" in darner("user", "list")
         uninstall()
 
