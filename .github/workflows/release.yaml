@@ -9,7 +9,7 @@ jobs:
   publish:
     needs: test
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     permissions: { contents: write, packages: write, id-token: write }
     env: { REGISTRY: "${{ vars.REGISTRY || 'ghcr.io' }}" }
     steps:
@@ -21,5 +21,11 @@ jobs:
       - uses: docker/login-action@v3
         with: { registry: "${{ env.REGISTRY }}", username: "${{ github.actor }}", password: "${{ github.token }}" }
       - run: ./package release "$GITHUB_REF_NAME" amd64 arm64 archive deb rpm sbom push "$REGISTRY/${GITHUB_REPOSITORY,,}" sign
+        # Level 3 with LTO saves a pull about a tenth of its CPU time, but the build takes too much time and memory for users.
+        # Only these flags override the levels that Cargo.toml gives to single crates.
+        env:
+          CARGO_PROFILE_DIST_LTO: fat
+          CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_RUSTFLAGS: -Copt-level=3
+          CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_RUSTFLAGS: -Copt-level=3
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes target/package/darner* target/package/SHA256SUMS
         env: { GH_TOKEN: "${{ github.token }}" }
