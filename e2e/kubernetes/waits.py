@@ -74,8 +74,9 @@ def compare_with_kubelets(cluster: Cluster, kind: str) -> None:
 def forge_events() -> None:
     """Neither a second event for a pull, nor one for a pull that never was, changes any time."""
     (real,) = events("involvedObject.name=plain-a-node1,reason=Pulled")
-    for number, name in enumerate(["docker.io/waits/plain:a", "docker.io/waits/never:a"]):
-        message = f'Successfully pulled image "{name}" in 30s (1h0m0s including waiting). Image size: 1 bytes.'
+    # No record can refute a pull from before the mirror was ready, so the invented one must not reach back that far.
+    for number, (name, took) in enumerate([("docker.io/waits/plain:a", "30s"), ("docker.io/waits/never:a", "1s")]):
+        message = f'Successfully pulled image "{name}" in {took} (1h0m0s including waiting). Image size: 1 bytes.'
         apply(real | {"metadata": {"name": f"forged-{number}", "namespace": "team"}, "message": message})
 
 
