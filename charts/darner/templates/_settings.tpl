@@ -213,6 +213,7 @@ default_upstream = {{ .Values.defaultUpstream | quote }}
 {{- if eq (toString .Values.unnamedRegistries) "false" }}
 unnamed_registries = false
 {{- end }}
+{{- include "darner.checkOutageValues" . }}
 {{- with .Values.openInOutage }}
 open_in_outage = {{ toJson . }}
 {{- end }}
@@ -260,6 +261,20 @@ password_file = "/etc/darner-upstreams/{{ $index }}/password"
 - secret:
     name: {{ .keySecret | required "relay.keySecret must name a Secret with relay.key: see docs/how-to/edge-sites.md" | quote }}
     items: [{ key: relay.key, path: relay.key }]
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* These values are often set during an outage, when a mirror that cannot start does the most harm. So Helm refuses the usual mistakes. */}}
+{{- define "darner.checkOutageValues" -}}
+{{- range .Values.openInOutage }}
+{{- if not (regexMatch `^(\*|(\*|localhost|[^/\s]*[.:][^/\s]+)(/[a-z0-9*._-]+)+)$` .) }}
+{{- fail (printf "openInOutage has %q: write a registry and a repository in lower case and without a tag, such as docker.io/team/app or harbor.example/*" .) }}
+{{- end }}
+{{- end }}
+{{- range .Values.assumeDown }}
+{{- if regexMatch `[/*\s]` . }}
+{{- fail (printf "assumeDown has %q: write only the name of one registry, such as harbor.example" .) }}
 {{- end }}
 {{- end }}
 {{- end }}

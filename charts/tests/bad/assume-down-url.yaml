@@ -1,0 +1,2 @@
+# refused: assumeDown has "https://harbor.example"
+assumeDown: ["https://harbor.example"]

@@ -1,0 +1,2 @@
+# refused: openInOutage has "team/*"
+openInOutage: ["team/*"]

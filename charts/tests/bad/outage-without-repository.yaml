@@ -1,0 +1,2 @@
+# refused: openInOutage has "harbor.example"
+openInOutage: ["harbor.example"]
