@@ -172,6 +172,7 @@ async fn run_demo(
     }
     let cold = demo.round().await?;
     show(format_args!("\n{}\n", cold.table()))?;
+    say(format_args!("All mirrors now pull the same image again."));
     let again = demo.round().await?;
     show(format_args!("{}\n", again.sentence()))?;
     let direct = demo.pull_directly().await?;
@@ -269,6 +270,9 @@ impl DemoContext<'_> {
 
     /// Stops the registry, and pulls on a node that joins afterwards.
     async fn pull_in_outage(&mut self, base: &DemoBaseSettings<'_>) -> anyhow::Result<NodeRow> {
+        say(format_args!(
+            "The registry now stops, and a new node joins."
+        ));
         self.upstream.stop().await?;
         await_start(self.cluster.add_mirrors(base, 1)).await?;
         let node = self.cluster.mirrors().last();
