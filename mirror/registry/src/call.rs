@@ -80,7 +80,9 @@ impl RegistryCall<'_> {
             cause => cause,
         };
         self.unavailable_by(
-            &format!("{cause}, and the content is not held here"),
+            &format!(
+                "{cause}, and the content is not held here, or is private (see open_in_outage)"
+            ),
             problem,
         )
     }
