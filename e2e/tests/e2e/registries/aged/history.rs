@@ -14,10 +14,10 @@ use super::model::ClusterModel;
 const HISTORY_HOURS: u64 = 14 * 24;
 /// A real clock passes every hour. A step of the fake one must leave a round of renewals within `tag_stale`.
 const STEP_HOURS: [u64; 4] = [SHORT_STEP_HOURS, 20, 20, 20];
-/// The last step is this short. As with a real clock, the round before it then still covers the outage.
+/// The last step is this short, which is the longest time between two renewals with a real clock.
 const SHORT_STEP_HOURS: u64 = 7;
-/// Names are then due for renewal, and still within `tag_stale`.
-const OUTAGE_HOURS: u64 = 8;
+/// The shortest cover that the README promises.
+const OUTAGE_HOURS: u64 = 17;
 /// The base layers that any image may have.
 const COMMON_BASES: usize = 2;
 const FIRST_DEPLOYMENTS: usize = 6;
@@ -126,7 +126,10 @@ impl AgingDrawing {
         episodes.extend((0..self.steps_left).map(|_| Self::take_step as Episode));
         self.random.shuffle(&mut episodes);
         episodes.iter().for_each(|episode| episode(self));
-        self.add(AgingEvent::AnHourPasses);
+        // The outage may begin at any time between two renewals.
+        for _ in 0..=self.random.below(SHORT_STEP_HOURS as usize) {
+            self.add(AgingEvent::AnHourPasses);
+        }
     }
 
     /// The outage changes its kind once, and a new node joins in each part. Seeds in a row go through all kinds.
