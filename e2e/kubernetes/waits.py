@@ -68,7 +68,14 @@ def compare_with_kubelets(cluster: Cluster, kind: str) -> None:
         assert bool(pull.get("fast_unpack", {}).get("layers")) == (kind == "fast"), pull
     rollout = darner("rollout", images[0], "--nodes", "--wait", "--timeout=60s")
     assert "is on 2 of 2 nodes" in rollout and "pods waited" in rollout and f"team/{kind}-a-node1" in rollout, rollout
+    assert "READY IN" in pulls_in_terminal()
     team("delete", "pods", *pods)
+
+
+def pulls_in_terminal() -> str:
+    ours, theirs = os.openpty()
+    with open(ours, "rb"), open(theirs, "rb") as terminal:
+        return kubectl("exec", "-it", "deployment/darner-manager", "--", "/darner", "pulls", stdin=terminal)
 
 
 def forge_events() -> None:
