@@ -48,7 +48,12 @@ impl Records {
             .upstream(repository)
             .is_some_and(|upstream| upstream.is_public());
         // Without a record there was no probe for an outage, so the refusal must not outrank the records of other nodes.
-        if kind != RefusalKind::NotFound && !was_public && is_public_registry {
+        let is_unprobed = match (kind, target) {
+            (RefusalKind::NotFound, ResolveTarget::Blob(_)) => !self.has_record(repository, target),
+            (RefusalKind::NotFound, ResolveTarget::Manifest(_)) => false,
+            _ => !was_public && is_public_registry,
+        };
+        if is_unprobed {
             return false;
         }
         let tagged = match target {

@@ -107,6 +107,30 @@ async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
 }
 
 #[tokio::test]
+async fn a_gateways_404_at_an_owner_without_records_withdraws_no_blob() {
+    for role in [Role::Seed, Role::Mirror] {
+        let fake = MockRegistry::start();
+        let layer = fake.image("a", 10).layer;
+        let holder = node("holder", Role::Mirror, &fake, &[]).await;
+        found(holder.tag("a", "v1").await);
+        age(&holder);
+        let owner = node("owner", role, &fake, &[]).await;
+        holder.membership.send_replace(Arc::new(ClusterView {
+            seeds: vec![owner.host.clone()],
+            ..ClusterView::default()
+        }));
+        fake.fail(Some(StatusCode::NOT_FOUND));
+        let refusal = owner.resolver.blob(&repository_named("a"), &layer).await;
+        assert!(matches!(refusal, ResolveReply::NotFound), "{refusal:?}");
+        fake.fail(DOWN);
+        assert!(
+            is_served(&holder, &ResolveTarget::Blob(layer)).await,
+            "{role:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_mirror_that_missed_the_refusal_hears_of_it_from_the_owner() {
     for (role, turns_private) in [Role::Seed, Role::Mirror]
         .into_iter()
