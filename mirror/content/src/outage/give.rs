@@ -17,8 +17,46 @@ use crate::ContentService;
 #[derive(Debug, Clone)]
 pub(super) enum HolderAnswer {
     Message(OutageAnswer),
+    /// With times by this node's clock.
+    Claim(TagClaim),
     /// A large blob in the private store. This node's clients need no key for it.
     Stored(StoredContent),
+}
+
+impl HolderAnswer {
+    /// Ages count from before the request, so a record never gets newer on its way from node to node.
+    pub(super) fn received(answer: OutageAnswer, asked_ms: u64) -> Self {
+        let at = |age_ms| asked_ms.saturating_sub(age_ms);
+        Self::Claim(match answer {
+            OutageAnswer::Confirmed { digest, age_ms } => TagClaim::of_record(digest, at(age_ms)),
+            OutageAnswer::Named(digest) => TagClaim::Named(digest),
+            OutageAnswer::Withdrawn { age_ms } => TagClaim::Withdrawn { at_ms: at(age_ms) },
+            OutageAnswer::Public => TagClaim::Public,
+            content => return Self::Message(content),
+        })
+    }
+
+    pub(super) fn claim(&self) -> Option<TagClaim> {
+        match self {
+            Self::Claim(claim) => Some(*claim),
+            Self::Message(_) | Self::Stored(_) => None,
+        }
+    }
+}
+
+/// A holder's probe may take seconds, by which its record would seem older than those of quicker holders. So it tells the
+/// age that the record had when the request arrived.
+fn message_of(claim: TagClaim, arrived_ms: u64) -> OutageAnswer {
+    let age = |at_ms| arrived_ms.saturating_sub(at_ms);
+    match claim {
+        TagClaim::Confirmed { digest, at_ms } => OutageAnswer::Confirmed {
+            digest,
+            age_ms: age(at_ms),
+        },
+        TagClaim::Named(digest) => OutageAnswer::Named(digest),
+        TagClaim::Withdrawn { at_ms } => OutageAnswer::Withdrawn { age_ms: age(at_ms) },
+        TagClaim::Public => OutageAnswer::Public,
+    }
 }
 
 impl ContentService {
@@ -28,6 +66,7 @@ impl ContentService {
         repository: &'a Repository,
         target: &'a ResolveTarget,
     ) -> BoxFuture<'a, Option<OutageAnswer>> {
+        let arrived_ms = now_ms();
         Box::pin(async move {
             let rules = HolderRules::of(self).filter(|_| self.opens_in_outage(repository))?;
             let (sharing, registry) = (&rules.private.sharing, &repository.registry);
@@ -39,6 +78,7 @@ impl ContentService {
             self.0.outage.is_down(&upstream).await.then_some(())?;
             let answer = match rules.give(repository, target).await? {
                 HolderAnswer::Message(answer) => answer,
+                HolderAnswer::Claim(claim) => message_of(claim, arrived_ms),
                 HolderAnswer::Stored(blob) => OutageAnswer::Key {
                     size: blob.size(),
                     secret: sharing.give_key(registry, &blob).await?.secret(),
@@ -61,24 +101,10 @@ impl HolderRules<'_> {
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<HolderAnswer> {
-        let age = |at_ms| now_ms().saturating_sub(at_ms);
-        let answer = match self.holding(repository, target)? {
-            OutageHolding::Claim(TagClaim::Confirmed { digest, at_ms }) => {
-                OutageAnswer::Confirmed {
-                    digest,
-                    age_ms: age(at_ms),
-                }
-            }
-            OutageHolding::Claim(TagClaim::Named(digest)) => OutageAnswer::Named(digest),
-            OutageHolding::Claim(TagClaim::Withdrawn { at_ms }) => {
-                OutageAnswer::Withdrawn { age_ms: age(at_ms) }
-            }
-            OutageHolding::Claim(TagClaim::Public) => OutageAnswer::Public,
-            OutageHolding::Content(content) => {
-                return self.give_content(repository, target, content).await;
-            }
-        };
-        Some(HolderAnswer::Message(answer))
+        match self.holding(repository, target)? {
+            OutageHolding::Claim(claim) => Some(HolderAnswer::Claim(claim)),
+            OutageHolding::Content(content) => self.give_content(repository, target, content).await,
+        }
     }
 
     async fn give_content(

@@ -66,7 +66,9 @@ impl ContentService {
             HolderAnswer::Message(OutageAnswer::Content {
                 media_type, bytes, ..
             }) => (media_type, bytes),
-            HolderAnswer::Message(_) => return Err(ResolveError::Undescribed),
+            HolderAnswer::Message(_) | HolderAnswer::Claim(_) => {
+                return Err(ResolveError::Undescribed);
+            }
         };
         let link = LinkRecord {
             manifest: matches!(target, ResolveTarget::Manifest(_)),

@@ -130,13 +130,8 @@ impl<'a> OutageSearch<'a> {
         } else if holders.len() >= MAX_FOUND {
             holders.extend(self.latest_holders(tag).await);
         }
-        let asked_ms = now_ms();
         let answers = self.ask_all(reference, holders).await?;
-        let claims = Vec::from_iter(
-            answers
-                .iter()
-                .filter_map(|(answer, _)| claim_of(answer, asked_ms)),
-        );
+        let claims = Vec::from_iter(answers.iter().filter_map(|(answer, _)| answer.claim()));
         let is_known_private = claims
             .iter()
             .any(|claim| matches!(claim, TagClaim::Confirmed { .. }));
@@ -194,7 +189,7 @@ impl<'a> OutageSearch<'a> {
             .find(keys::content(&self.repository.registry, &digest))
             .await;
         let answers = self.ask_all(Reference::Digest(digest), holders).await?;
-        let claims = Vec::from_iter(answers.iter().filter_map(|(answer, _)| claim_of(answer, 0)));
+        let claims = Vec::from_iter(answers.iter().filter_map(|(answer, _)| answer.claim()));
         // No record says when the registry last confirmed a digest, so any withdrawal wins.
         if claims
             .iter()
@@ -225,7 +220,7 @@ impl<'a> OutageSearch<'a> {
             HolderAnswer::Message(OutageAnswer::Content { bytes, .. }) => digest.matches(bytes),
             HolderAnswer::Message(OutageAnswer::Key { .. } | OutageAnswer::PublicBlob { .. })
             | HolderAnswer::Stored(_) => true,
-            HolderAnswer::Message(_) => false,
+            HolderAnswer::Message(_) | HolderAnswer::Claim(_) => false,
         };
         if rules.holding(self.repository, &target).is_some() {
             self.is_down().await.then_some(())?;
@@ -331,6 +326,7 @@ impl<'a> OutageSearch<'a> {
     ) -> impl Stream<Item = (HolderAnswer, ServedFrom)> + 's {
         let peers = &self.service.0.public.parts().peers;
         let ask = |host: &'s Host| async move {
+            let asked_ms = now_ms();
             let answer = timeout(
                 timeouts::OWNER_ANSWER,
                 peers.ask_in_outage(host, self.repository, target),
@@ -340,7 +336,7 @@ impl<'a> OutageSearch<'a> {
                 tracing::debug!(host = %host.id, source = %self.repository, ?answer, "a holder gives nothing in the outage");
             }
             Some((
-                HolderAnswer::Message(answer.ok()?.ok()?),
+                HolderAnswer::received(answer.ok()?.ok()?, asked_ms),
                 ServedFrom::of(host),
             ))
         };
@@ -376,21 +372,5 @@ impl<'a> OutageSearch<'a> {
         } else {
             Vec::new()
         }
-    }
-}
-
-/// Ages count from before the request, so a record never gets newer on its way from node to node.
-fn claim_of(answer: &HolderAnswer, asked_ms: u64) -> Option<TagClaim> {
-    let at = |age_ms: &u64| asked_ms.saturating_sub(*age_ms);
-    match answer {
-        HolderAnswer::Message(OutageAnswer::Confirmed { digest, age_ms }) => {
-            Some(TagClaim::of_record(*digest, at(age_ms)))
-        }
-        HolderAnswer::Message(OutageAnswer::Named(digest)) => Some(TagClaim::Named(*digest)),
-        HolderAnswer::Message(OutageAnswer::Withdrawn { age_ms }) => {
-            Some(TagClaim::Withdrawn { at_ms: at(age_ms) })
-        }
-        HolderAnswer::Message(OutageAnswer::Public) => Some(TagClaim::Public),
-        HolderAnswer::Message(_) | HolderAnswer::Stored(_) => None,
     }
 }
