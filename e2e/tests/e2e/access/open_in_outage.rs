@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -13,6 +14,8 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::wait;
 use darner_mock::{MockRequest, MockResponse, MockServer, RegistryContent};
 use parking_lot::Mutex;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
 
 const HOST: &str = "company.test";
 const MEMBER: &str = "token-of-a-member";
@@ -299,6 +302,41 @@ fn a_tag_resolves_to_the_newest_record_among_many_holders_until_a_client_meets_i
                 == 200
         );
         Ok(())
+    });
+}
+
+#[test]
+fn the_newest_record_of_a_tag_wins_although_a_holders_probe_is_slow() {
+    scene::run("open_in_outage_slow_probe", async |scene| {
+        let company = Company::start();
+        let (content, failure) = (company.content.clone(), company.failure.clone());
+        let slow = MockServer::serve(TcpListener::bind("127.0.0.1:0").await?, move |request| {
+            let failure = *failure.lock();
+            let response = respond(&content, failure, &request);
+            async move {
+                if failure.is_some() {
+                    sleep(Duration::from_secs(2)).await;
+                }
+                response
+            }
+        });
+        let settings = |name: &str, settings| match name {
+            "mirror-2" => listing(name, settings).of_upstream("url", slow.url()),
+            _ => listing(name, settings).set("registry.assume_down", vec![HOST]),
+        };
+        let cluster = company.cluster(scene, 3, settings).await?;
+        let [quick, probing, newest] = &cluster.mirrors[..] else {
+            unreachable!()
+        };
+        let old = company.push("team/app", &["old"]);
+        pull_as_member(probing, &old).await?;
+        pull_as_member(quick, &old).await?;
+        let new = company.push("team/app", &["new"]);
+        pull_as_member(newest, &new).await?;
+        // The holders announce their records meanwhile.
+        sleep(Duration::from_secs(1)).await;
+        company.fail(Some((503, "")));
+        pull(TestClient::new(newest, HOST)?, &new).await
     });
 }
 
