@@ -4,7 +4,7 @@
 //! That includes a node that joins during the outage, and mirrors that restart in it. A tag resolves to the digest that the
 //! registry last named for a client's pull. Private content is never served, nor what the registry has refused or deleted once
 //! a pull or a renewal could have seen that. A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each
-//! name and holder, a seed included. The round that finds a withdrawal may cost more.
+//! name and holder, a seed included. Each refusal may cost a probe. The round that finds a withdrawal may cost more.
 //!
 //! Some images are private from the start. While the registry answers, no client gets them without a login. While it is down, a
 //! node that lists them in `open_in_outage` gets those that a listing node holds, and no other node does. With a manager,

@@ -1,6 +1,6 @@
 //! Carries out the events of a history, and collects what breaks the promise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -32,6 +32,8 @@ const QUIET: Duration = Duration::from_millis(700);
 const RENEWAL_WAIT: Duration = Duration::from_secs(5);
 /// A request without a response counts as withheld after this long. An owner's stale answer comes sooner.
 const WITHHELD_AFTER: Duration = Duration::from_secs(10);
+/// Nodes compare their records by age, which is exact only to the time that a request takes from one to another.
+const TRANSIT: Duration = Duration::from_millis(300);
 const CONCURRENT_PULLS: usize = 4;
 
 pub(super) struct HistoryReplay<'a> {
@@ -84,6 +86,7 @@ impl<'a> HistoryReplay<'a> {
             AgingEvent::Pull(node, name) => self.pull(node, name, None).await?,
             AgingEvent::PullWithLogin(node, name) => {
                 self.pull(node, name, Some(MEMBER_TOKEN)).await?;
+                sleep(TRANSIT).await;
             }
             AgingEvent::RefusedPull(node, name) => self.check_withheld(node, name, false).await?,
             AgingEvent::RefusedPullWithLogin(node, name) => {
@@ -263,7 +266,8 @@ impl<'a> HistoryReplay<'a> {
     fn excess_requests(&self, round: &RenewalRound) -> Vec<String> {
         let mut violations = Vec::new();
         for (repository, max_heads) in &round.max_heads {
-            let requests = self.requests_about(*repository);
+            let mut requests = self.requests_about(*repository);
+            requests.retain(|it| !is_probe(it));
             let (heads, gets): (Vec<_>, Vec<_>) = requests.iter().partition(|it| it.is_head());
             for get in gets {
                 violations.push(format!("a renewal has sent GET {}", get.path));
@@ -274,6 +278,18 @@ impl<'a> HistoryReplay<'a> {
                     "the renewals of {repository} may cost {max_heads} HEADs, but sent {paths:?}"
                 ));
             }
+        }
+        let (mut probes, mut refusals) = (0, 0);
+        for repository in BTreeSet::from_iter(self.images.keys().map(|it| it.repository())) {
+            let requests = self.requests_about(repository);
+            if self.registry(repository).is_private(repository) {
+                refusals += requests.len();
+            } else {
+                probes += requests.iter().filter(|it| is_probe(it)).count();
+            }
+        }
+        if probes > refusals {
+            violations.push(format!("{refusals} refusals have caused {probes} probes"));
         }
         violations
     }
@@ -359,4 +375,9 @@ impl<'a> HistoryReplay<'a> {
     fn registry(&self, repository: DrawnRepository) -> &FailingRegistry {
         &self.registries[repository.registry]
     }
+}
+
+/// After a refusal, a node asks about another repository to see whether the registry refuses everyone. No history has this tag.
+fn is_probe(request: &MockRequest) -> bool {
+    request.is_head() && request.path.ends_with("/manifests/latest")
 }
