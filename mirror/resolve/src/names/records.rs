@@ -372,7 +372,7 @@ impl Records {
         let mut forgotten = RecordsToRemove::default();
         links.retain_mut(|(digest, link)| {
             let Some(known) = self.store.link(repository, digest) else {
-                // Clients ask for a blob before they push it, which versions up to 0.4.0 record as a withdrawal.
+                // Clients ask for a blob before they push it.
                 let blob = ResolveTarget::Blob(*digest);
                 self.store.reinstate(repository, Some(&blob), now_ms());
                 return true;

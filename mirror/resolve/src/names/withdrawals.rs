@@ -48,12 +48,7 @@ impl Records {
             .upstream(repository)
             .is_some_and(|upstream| upstream.is_public());
         // Without a record there was no probe for an outage, so the refusal must not outrank the records of other nodes.
-        let is_unprobed = match (kind, target) {
-            (RefusalKind::NotFound, ResolveTarget::Blob(_)) => !self.has_record(repository, target),
-            (RefusalKind::NotFound, ResolveTarget::Manifest(_)) => false,
-            _ => !was_public && is_public_registry,
-        };
-        if is_unprobed {
+        if kind != RefusalKind::NotFound && !was_public && is_public_registry {
             return false;
         }
         let tagged = match target {
@@ -176,12 +171,15 @@ impl Records {
         target: &ResolveTarget,
     ) -> Option<Withdrawal> {
         let store = &self.store;
-        [None, Some(target)].into_iter().find_map(|target| {
+        let of = |target: Option<&ResolveTarget>| {
             Some(Withdrawal {
                 whole_repository: target.is_none(),
                 age_ms: now_ms().saturating_sub(store.withdrawn_at(repository, target)?),
             })
-        })
+        };
+        // The 404 for an unknown blob gets no probe. It may be a gateway's, or precede a push, so other nodes do not hear of it.
+        let is_unknown_blob = matches!(target, ResolveTarget::Blob(digest) if self.linked(repository, digest).is_none());
+        of(None).or_else(|| of(Some(target)).filter(|_| !is_unknown_blob))
     }
 
     /// Records a withdrawal that a trusted node reports.
