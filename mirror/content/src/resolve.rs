@@ -25,7 +25,7 @@ use prometheus_client::metrics::family::Family;
 use tokio::time::{Instant, timeout_at};
 
 use crate::blocks::refuse_resolved;
-use crate::resolution::Resolved;
+use crate::resolution::{AnswerSources as _, Resolved};
 use crate::resolve_call::ResolveCall;
 use crate::{ContentService, Descriptor, Freshness, ResolutionReason};
 
@@ -319,9 +319,17 @@ impl ContentService {
         let content = match resolved {
             Resolved::Public(found) => {
                 if let Some(private) = self.0.private.as_ref().filter(|_| !found.stale) {
-                    private
-                        .checker
-                        .tag_is_public(&call.upstream, repository, target, found.digest);
+                    let (checker, upstream) = (&private.checker, &call.upstream);
+                    checker.tag_is_public(upstream, repository, target, found.digest);
+                    if reason == ResolutionReason::GrantedPublic
+                        && let Some(old) = checker.tagged(repository, target)
+                        && call.grant().await.is_some()
+                    {
+                        checker
+                            .outdate_tag(upstream, (repository, target), old)
+                            .boxed()
+                            .await;
+                    }
                 }
                 Self::public(repository, target, found)
             }

@@ -44,7 +44,7 @@ use judge::{ComparedPull, ComparedStep, DELIVERY, GRANT_LIFETIME, PullJudge, Vio
 
 const DEFAULT_RUNS: u64 = 24;
 /// Each has found a fault, and is part of every run.
-const TELLING_SEEDS: [u64; 6] = [206, 226, 246, 317, 365, 547];
+const TELLING_SEEDS: [u64; 9] = [206, 226, 246, 317, 365, 547, 588, 600, 676];
 /// Each seed belongs to one of these, by its remainder.
 const SHAPES: [NodesShape; 3] = [
     NodesShape::Lone,

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_store::{LinkRecord, RecordsToRemove, TagRecord};
-use darner_mirror_upstream::{MAX_MANIFEST, Upstream, content_length};
+use darner_mirror_upstream::{Access, MAX_MANIFEST, Upstream, content_length};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use http::{HeaderMap, Method, header};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent, OwnAnswer};
 use super::links::LinkEvidence;
@@ -22,6 +22,8 @@ use crate::served_from::{ManifestBytes, ServedFrom};
 
 /// A forwarded manifest is in memory already, and only a bandwidth limit delays it.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A client waits meanwhile, and the registry has just answered it.
+const PUBLIC_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AccessChecker {
     pub(super) async fn ask_for_manifest(
@@ -138,6 +140,26 @@ impl AccessChecker {
                 tags,
                 links: Vec::new(),
             }));
+        }
+    }
+
+    /// A login that was given `old` under the tag is now shown the public image, so an outage must not bring `old` back.
+    ///
+    /// A public image has a private record if it was pulled while anonymous clients were limited, and that record is removed.
+    /// Otherwise other accounts may still be shown `old`. Its record is then only withdrawn, and keeps the public image from them.
+    pub async fn outdate_tag(
+        &self,
+        upstream: &Upstream,
+        (repository, target): (&Repository, &ResolveTarget),
+        old: Digest,
+    ) {
+        let (moved_ms, reference) = (now_ms(), Reference::Digest(old));
+        let head = upstream.head_manifest(&repository.name, &reference, Access::Anonymous);
+        if matches!(timeout(PUBLIC_CHECK_TIMEOUT, head).await, Ok(Ok(_))) {
+            self.tag_is_public(upstream, repository, target, old);
+        } else {
+            let store = self.access().store();
+            store.withdraw(repository, Some(target), moved_ms).await;
         }
     }
 
