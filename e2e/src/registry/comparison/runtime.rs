@@ -2,6 +2,7 @@
 //! after an error to the next host. Its retries are those of containerd 1.6 and 1.7 (`remotes/docker`).
 
 use std::fmt;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -83,6 +84,7 @@ pub struct RuntimeStep {
     pub request: ContentRequest,
     /// From the mirror, if the runtime has one.
     pub reply: HostReply,
+    pub replied_at: Instant,
     /// From the registry, after an error of the mirror.
     pub fallback: Option<HostReply>,
 }
@@ -250,6 +252,7 @@ impl SimulatedRuntime {
 
     pub async fn ask(&mut self, request: &ContentRequest) -> RuntimeStep {
         let reply = self.ask_host(0, request).await;
+        let replied_at = Instant::now();
         let is_error = matches!(reply.answer, HostAnswer::Refusal(_) | HostAnswer::Outage(_));
         let mut fallback = None;
         if is_error && self.hosts.len() > 1 {
@@ -258,6 +261,7 @@ impl SimulatedRuntime {
         RuntimeStep {
             request: request.clone(),
             reply,
+            replied_at,
             fallback,
         }
     }

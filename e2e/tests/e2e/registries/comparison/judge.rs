@@ -603,7 +603,11 @@ fn check_tag_in_outage(
     let seen_here = || verdicts().filter(|(_, entry)| entry.sender == pull.node);
     let is_outdated = seen_here().any(|(at, entry)| {
         let concerns_client = is_own(entry) || known.is_public && entry.requester.is_anonymous();
-        at > known_at && concerns_client && entry.digest != Some(digest)
+        // A look-up goes on after a stale reply, and may still get an answer during the pull.
+        at > known_at
+            && entry.time <= step.replied_at
+            && concerns_client
+            && entry.digest != Some(digest)
     });
     if is_outdated {
         return fail("although the registry has since named another digest or refused it");

@@ -85,6 +85,7 @@ impl MadeUpHistory {
             step: RuntimeStep {
                 request: self.request.clone(),
                 reply: reply(&self.served),
+                replied_at: Instant::now() + after,
                 fallback: None,
             },
             direct: reply(direct),
