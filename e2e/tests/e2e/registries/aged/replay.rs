@@ -267,7 +267,7 @@ impl<'a> HistoryReplay<'a> {
         let mut violations = Vec::new();
         for (repository, max_heads) in &round.max_heads {
             let mut requests = self.requests_about(*repository);
-            requests.retain(|it| !is_probe(it));
+            requests.retain(|it| it.is_manifest() && !is_probe(it));
             let (heads, gets): (Vec<_>, Vec<_>) = requests.iter().partition(|it| it.is_head());
             for get in gets {
                 violations.push(format!("a renewal has sent GET {}", get.path));
@@ -279,28 +279,28 @@ impl<'a> HistoryReplay<'a> {
                 ));
             }
         }
-        let (mut probes, mut refusals) = (0, 0);
+        let (mut probes, mut refused) = (0, Vec::new());
         for repository in BTreeSet::from_iter(self.images.keys().map(|it| it.repository())) {
-            let requests = self.requests_about(repository);
+            let requests = self.requests_about(repository).into_iter();
             if self.registry(repository).is_private(repository) {
-                refusals += requests.len();
+                refused.extend(requests.map(|it| it.path));
             } else {
-                probes += requests.iter().filter(|it| is_probe(it)).count();
+                probes += requests.filter(is_probe).count();
             }
         }
-        if probes > refusals {
-            violations.push(format!("{refusals} refusals have caused {probes} probes"));
+        if probes > refused.len() {
+            violations.push(format!(
+                "the refusals of {refused:?} have caused {probes} probes"
+            ));
         }
         violations
     }
 
-    /// The requests for manifests, except those that only fetch a challenge.
+    /// Leaves out the requests that only fetch a challenge.
     fn requests_about(&self, repository: DrawnRepository) -> Vec<MockRequest> {
         let (mut requests, name) = (self.registry(repository).requests(), repository.name());
         requests.retain(|it| {
-            it.is_manifest()
-                && repository_of(it) == Some(&name)
-                && !it.header("authorization").is_empty()
+            repository_of(it) == Some(&name) && !it.header("authorization").is_empty()
         });
         requests
     }
