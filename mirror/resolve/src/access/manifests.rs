@@ -143,10 +143,10 @@ impl AccessChecker {
         }
     }
 
-    /// A login that was given `old` under the tag is now shown the public image, so an outage must not bring `old` back.
+    /// An account that was given `old` under the tag is now shown the public image, so an outage must not bring `old` back.
     ///
-    /// A public image has a private record if it was pulled while anonymous clients were limited, and that record is removed.
-    /// Otherwise other accounts may still be shown `old`. Its record is then only withdrawn, and keeps the public image from them.
+    /// `old` may be public too, if it was pulled while anonymous clients were rate limited. Then its record is removed.
+    /// Otherwise other accounts may still be shown `old`. The record is then only withdrawn, so they do not get the public image.
     pub async fn outdate_tag(
         &self,
         upstream: &Upstream,
