@@ -19,11 +19,11 @@ use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::ContentService;
-use schedule::RenewalSchedule;
+use schedule::{RenewalSchedule, RenewalStep};
 
 /// By then the node has found its seeds, and has scanned the runtime's folder.
 const FIRST_ROUND_AFTER: Duration = Duration::from_secs(3);
-/// Between rounds: the longest pause, unless a registry has not answered.
+/// Between rounds: the longest pause, unless a registry or a seed has not answered.
 const ROUND_PAUSES: Pauses = Pauses::new(Duration::from_secs(60), Duration::from_secs(3600));
 /// Between names, since all nodes of a cluster may begin at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -54,20 +54,29 @@ impl ContentService {
         })
     }
 
-    /// Returns whether the registries have answered for all.
+    /// Returns whether the registries and the seeds have answered for all.
     async fn renew_due_names(&self, schedule: &mut RenewalSchedule) -> bool {
         let (resolver, mut failures) = (&self.0.resolver, HashMap::new());
-        for name in schedule.due(self.held_names().await, now_ms()) {
+        let mut has_missed_seed = false;
+        for (name, step) in schedule.due(self.held_names().await, now_ms()) {
             let (repository, target) = (&name.repository, name.target());
             let failed: &mut usize = failures.entry(repository.registry.clone()).or_default();
             if *failed == MAX_FAILURES {
                 continue;
             }
-            let outcome = resolver.renew(&name).boxed().await;
+            let outcome = match step {
+                RenewalStep::Whole => resolver.renew(&name).await,
+                RenewalStep::AtSeed if resolver.has_seed_for(&name) => {
+                    resolver.repeat_at_seed(&name).await
+                }
+                RenewalStep::AtSeed => continue,
+            };
+            has_missed_seed |= matches!(outcome, RenewalOutcome::ExistsWithoutSeed(_))
+                && resolver.has_seed_for(&name);
             tracing::debug!(source = %repository, name = %name.reference, ?outcome, "checked a held name");
             schedule.record(&name, outcome, now_ms());
             match outcome {
-                RenewalOutcome::Exists(_) => {
+                RenewalOutcome::Exists(_) | RenewalOutcome::ExistsWithoutSeed(_) => {
                     self.protect_in_cluster(repository, &target);
                     self.keep_proofs(repository, &target);
                 }
@@ -87,6 +96,6 @@ impl ContentService {
             }
             sleep(PAUSE).await;
         }
-        failures.values().all(|failed| *failed == 0)
+        !has_missed_seed && failures.values().all(|failed| *failed == 0)
     }
 }

@@ -39,7 +39,7 @@ pub struct RuntimeManifest {
 impl From<RenewalOutcome> for LearnImageOutcome {
     fn from(outcome: RenewalOutcome) -> Self {
         match outcome {
-            RenewalOutcome::Exists(_) => Self::Public,
+            RenewalOutcome::Exists(_) | RenewalOutcome::ExistsWithoutSeed(_) => Self::Public,
             RenewalOutcome::Refused => Self::NotPublic,
             RenewalOutcome::Unanswered => Self::Unanswered,
         }

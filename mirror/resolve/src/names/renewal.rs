@@ -13,7 +13,7 @@ use std::time::Duration;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::RequestBudget;
 use darner_proto::digest::Digest;
-use darner_proto::id::Role;
+use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{
     FailureCause, HeldDigest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
@@ -51,6 +51,8 @@ pub struct HeldName {
 pub enum RenewalOutcome {
     /// The registry had the name at this time, in Unix milliseconds.
     Exists(u64),
+    /// The same, but no seed has renewed its record, which is the one that other nodes get in an outage.
+    ExistsWithoutSeed(u64),
     Refused,
     Unanswered,
 }
@@ -93,11 +95,30 @@ impl Resolver {
                 return outcome;
             }
             match Box::pin(self.renew_here(name, name.pulled_ms)).await {
-                Ok(at_ms) => RenewalOutcome::Exists(at_ms),
+                Ok(at_ms) => RenewalOutcome::ExistsWithoutSeed(at_ms),
                 Err(RenewalFailure::Refused) => RenewalOutcome::Refused,
                 Err(RenewalFailure::Failed(_)) => RenewalOutcome::Unanswered,
             }
         })
+    }
+
+    /// Whether another node is a seed that would renew the name now.
+    pub fn has_seed_for(&self, name: &HeldName) -> bool {
+        self.nodes.has_seeds(&name.repository) && !self.renewing_seeds(name).is_empty()
+    }
+
+    /// Repeats the seed's part of a renewal. This node sends the registry no request for the name.
+    pub fn repeat_at_seed<'a>(&'a self, name: &'a HeldName) -> BoxFuture<'a, RenewalOutcome> {
+        Box::pin(async move {
+            let outcome = Box::pin(self.renew_at_seed(name)).await;
+            outcome.unwrap_or(RenewalOutcome::Unanswered)
+        })
+    }
+
+    fn renewing_seeds(&self, name: &HeldName) -> Vec<Host> {
+        let mut owners = self.nodes.owners(&name.repository, &name.target());
+        owners.retain(|owner| owner.role == Role::Seed);
+        owners
     }
 
     async fn renew_at_seed(&self, name: &HeldName) -> Option<RenewalOutcome> {
@@ -107,9 +128,7 @@ impl Resolver {
             age_ms: now_ms().saturating_sub(name.pulled_ms),
         };
         let request = ResolveRequest::new(&name.repository, &target, ResolveMode::Renew(held));
-        let mut seeds = nodes.owners(&name.repository, &target);
-        seeds.retain(|owner| owner.role == Role::Seed);
-        for seed in &seeds {
+        for seed in &self.renewing_seeds(name) {
             let requested_ms = now_ms();
             let seen_ms = match &name.reference {
                 Reference::Tag(_) => {

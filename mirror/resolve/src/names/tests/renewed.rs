@@ -73,6 +73,29 @@ async fn one_head_renews_a_tag_for_all_holders_and_a_second_one_after_it_has_mov
 }
 
 #[tokio::test]
+async fn a_renewal_reports_that_it_has_missed_the_seed_and_can_be_repeated_there() {
+    let fake = MockRegistry::start();
+    let pulled = fake.image("a", 10).manifest;
+    let seed = node("seed", Role::Seed, &fake, &[]).await;
+    let mirror = node("me", Role::Mirror, &fake, std::slice::from_ref(&seed.host)).await;
+    found(mirror.tag("a", "v1").await);
+    pulled_long_ago(&seed, pulled);
+    let (resolver, name) = (&mirror.resolver, pulled_long_ago(&mirror, pulled));
+    assert!(resolver.has_seed_for(&name) && !seed.resolver.has_seed_for(&name));
+    // The seed asks first.
+    fake.rule(InjectionRule::new("/manifests/v1", InjectedFault::Status(503)).times(2));
+    let outcome = resolver.renew(&name).await;
+    assert!(
+        matches!(outcome, RenewalOutcome::ExistsWithoutSeed(_)),
+        "{outcome:?}"
+    );
+    assert_eq!(held_digest(&seed).await, None);
+    let outcome = resolver.repeat_at_seed(&name).await;
+    assert!(matches!(outcome, RenewalOutcome::Exists(_)), "{outcome:?}");
+    assert_eq!(held_digest(&seed).await, Some(pulled));
+}
+
+#[tokio::test]
 async fn a_renewal_withdraws_what_the_registry_has_deleted_or_made_private() {
     for turns_private in [false, true] {
         let fake = MockRegistry::start();
