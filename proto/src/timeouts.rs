@@ -89,7 +89,8 @@ pub const READ_IN_THE_WAY: Duration = millis(250);
 pub const FILE_URL: Duration = millis(3000);
 /// For a node's record of a name; short, since it only reads its store.
 pub const HELD_RECORD: Duration = millis(1000);
-/// For a manifest from a mirror, or a private one from a seed. It leaves time to fall back to upstream.
+/// For a manifest from a mirror, a private one from a seed, or the first record from any holder. It leaves time to fall
+/// back to upstream.
 pub const PEER_MANIFEST: Duration = millis(3000);
 
 // A look-up waits.

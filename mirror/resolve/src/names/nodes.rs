@@ -22,7 +22,7 @@ use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::{LookupAnswer, PublicContent, accept, digest_of};
 use super::records::{Records, StalenessLimit};
@@ -544,6 +544,8 @@ impl OtherNodes {
     }
 
     /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
+    ///
+    /// A node that lacks CPU time answers late. Its answer may be the only one, so the short wait applies only after another.
     pub(super) async fn newest(
         &self,
         holders: &[Host],
@@ -558,24 +560,24 @@ impl OtherNodes {
         let request = ResolveRequest::new(repository, target, mode);
         let mut requests: FuturesUnordered<_> = holders
             .iter()
-            .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD))
+            .map(|host| self.ask_node(host, &request, timeouts::PEER_MANIFEST))
             .collect();
-        let mut newest: Option<PublicContent> = None;
-        while let Some(answer) = requests.next().await {
-            let Some(LookupAnswer::Found(found)) = answer else {
-                continue;
-            };
-            if digest_of(target).is_some() {
-                return Some(found);
+        let mut newest = loop {
+            if let Some(LookupAnswer::Found(found)) = requests.next().await? {
+                break found;
             }
-            if newest
-                .as_ref()
-                .is_none_or(|known| found.age_ms < known.age_ms)
-            {
-                newest = Some(found);
+        };
+        if digest_of(target).is_none() {
+            let deadline = Instant::now() + timeouts::HELD_RECORD;
+            while let Ok(Some(answer)) = timeout_at(deadline, requests.next()).await {
+                if let Some(LookupAnswer::Found(found)) = answer
+                    && found.age_ms < newest.age_ms
+                {
+                    newest = found;
+                }
             }
         }
-        newest
+        Some(newest)
     }
 }
 

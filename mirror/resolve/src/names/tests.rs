@@ -474,6 +474,34 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
 }
 
 #[tokio::test]
+async fn the_only_holder_may_answer_late() {
+    let fake = MockRegistry::start();
+    let image = fake.image("a", 10);
+    let holder = ResolverTestNode::start("holder", &fake, MINUTE, &[]).await;
+    found(holder.tag("a", "v1").await);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let busy = Host {
+        address: listener.local_addr().unwrap().to_string(),
+        ..holder.host.clone()
+    };
+    let answer_late = async |resolver: State<Resolver>, body: Bytes| {
+        tokio::time::sleep(darner_proto::timeouts::HELD_RECORD * 6 / 5).await;
+        answer(resolver, body).await
+    };
+    let routes = Router::new()
+        .route(&format!("{PATH_PREFIX}/resolve"), post(answer_late))
+        .with_state(holder.resolver.clone());
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
+    let (nodes, limit) = (&node.resolver.nodes, StalenessLimit::Stretched);
+    let (holders, repository, target) = ([busy], repository_named("a"), v1());
+    let found = tokio::select! {
+        found = nodes.newest(&holders, &repository, &target, limit) => found,
+        ended = axum::serve(listener, routes) => panic!("{ended:?}"),
+    };
+    assert_eq!(found.map(|found| found.digest), Some(image.manifest));
+}
+
+#[tokio::test]
 async fn each_node_keeps_to_the_retry_after_that_it_has_got() {
     let fake = MockRegistry::with_quirk(|_, _| {
         darner_mock::MockResponse::refusal(429).with("retry-after", "60")
