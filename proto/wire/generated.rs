@@ -2539,7 +2539,7 @@ pub struct Withdrawal {
 /// describes the kinds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutageAnswer {
-    #[prost(oneof = "outage_answer::Kind", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "outage_answer::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub kind: ::core::option::Option<outage_answer::Kind>,
 }
 /// Nested message and enum types in `OutageAnswer`.
@@ -2560,6 +2560,8 @@ pub mod outage_answer {
         Key(super::OutageKey),
         #[prost(message, tag = "7")]
         PublicBlob(super::OutagePublicBlob),
+        #[prost(message, tag = "8")]
+        PublicTag(super::OutageTag),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2568,6 +2570,8 @@ pub struct OutageTag {
     pub digest: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
+    #[prost(bool, tag = "3")]
+    pub hides_public: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutageBytes {
@@ -3019,6 +3023,8 @@ pub struct TagStanding {
     pub until_ms: u64,
     #[prost(bool, tag = "5")]
     pub blocked: bool,
+    #[prost(bool, tag = "6")]
+    pub hides_public: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WithdrawnName {

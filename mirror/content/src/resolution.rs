@@ -295,7 +295,7 @@ impl<'a> Resolution<'a> {
         }
     }
 
-    async fn granted(&self, granted: Box<GrantedContent>) -> Decision {
+    async fn granted(&self, mut granted: Box<GrantedContent>) -> Decision {
         self.has_verdict.store(true, Ordering::Relaxed);
         let facts = &self.facts;
         let may_be_public = facts.has_public_record
@@ -303,17 +303,16 @@ impl<'a> Resolution<'a> {
             || !(facts.is_known_private || granted.was_linked);
         if (self.shared.initialized() || facts.resolves_name && may_be_public)
             && let LookupAnswer::Found(found) = &self.shared(LookupPurpose::BesideOwn).await.answer
-            && [
-                found.digest,
-                manifest_digest(found.digest, &found.media_type, &found.content),
-            ]
-            .contains(&granted.known.digest)
         {
-            let confirmed = PublicContent {
-                stale: false,
-                ..found.clone()
-            };
-            return (Resolved::Public(confirmed), ResolutionReason::GrantedPublic);
+            let signed = manifest_digest(found.digest, &found.media_type, &found.content);
+            if [found.digest, signed].contains(&granted.known.digest) {
+                let confirmed = PublicContent {
+                    stale: false,
+                    ..found.clone()
+                };
+                return (Resolved::Public(confirmed), ResolutionReason::GrantedPublic);
+            }
+            granted.hides_public = !found.stale && !facts.is_same_for_all;
         }
         (Resolved::Private(granted), ResolutionReason::GrantedPrivate)
     }

@@ -3,6 +3,8 @@
 //! A renewal finds that a tag and its digest still exist. It does not say what the tag resolves to now, so its time is kept
 //! apart from the [`TagRecord`](crate::TagRecord), and is dropped when the digest changes.
 //!
+//! Private tags have no renewals. There the same field says when a login got the digest while anonymous clients got another.
+//!
 //! The time follows the byte for protection in a stored tag. Versions up to 0.4.0 ignore it, and do not write it.
 
 use std::cmp::Reverse;
@@ -10,6 +12,7 @@ use std::cmp::Reverse;
 use darner_proto::digest::Digest;
 use darner_proto::id::tag_key;
 use darner_proto::name::{Repository, Tag};
+use darner_service::clock::now_ms;
 
 use super::{ContentStore, StoreError};
 
@@ -63,6 +66,19 @@ impl ContentStore {
             });
             Vec::from_iter(renewed)
         })
+    }
+
+    /// For the store of private content. Fails like [`ContentStore::set_tag`].
+    pub fn set_tag_hides_public(
+        &self,
+        name: (&Repository, &Tag),
+        digest: &Digest,
+    ) -> Result<(), StoreError> {
+        self.renew_tag(name, digest, now_ms())
+    }
+
+    pub fn tag_hides_public(&self, repository: &Repository, tag: &Tag) -> bool {
+        self.tag_renewed_at(repository, tag).is_some()
     }
 
     /// The repositories, the most recently used first. Does not count as a use.

@@ -18,8 +18,15 @@ use crate::wire::outage_answer::Kind;
 /// Ages count from the sender's clock, so the nodes' clocks may differ.
 #[derive(Clone, PartialEq, Eq)]
 pub enum OutageAnswer {
-    /// The registry has named this digest for a pull of the tag.
-    Confirmed { digest: Digest, age_ms: u64 },
+    /// The registry has named this digest for a login's pull of the tag.
+    Confirmed {
+        digest: Digest,
+        age_ms: u64,
+        /// Anonymous clients got another image at that time.
+        hides_public: bool,
+    },
+    /// The registry has named this digest for an anonymous pull of the tag.
+    PublicTag { digest: Digest, age_ms: u64 },
     /// containerd has this image under the tag.
     Named(Digest),
     /// The registry has reported the name missing to a login, or has refused it by a policy.
@@ -48,6 +55,7 @@ impl fmt::Debug for OutageAnswer {
         // Keys and configs are secret.
         f.write_str(match self {
             Self::Confirmed { .. } => "Confirmed",
+            Self::PublicTag { .. } => "PublicTag",
             Self::Named(_) => "Named",
             Self::Withdrawn { .. } => "Withdrawn",
             Self::Public => "Public",
@@ -61,9 +69,19 @@ impl fmt::Debug for OutageAnswer {
 impl From<OutageAnswer> for wire::OutageAnswer {
     fn from(answer: OutageAnswer) -> Self {
         let kind = match answer {
-            OutageAnswer::Confirmed { digest, age_ms } => Kind::Confirmed(wire::OutageTag {
+            OutageAnswer::Confirmed {
+                digest,
+                age_ms,
+                hides_public,
+            } => Kind::Confirmed(wire::OutageTag {
                 digest: digest.to_wire().into(),
                 age_ms,
+                hides_public,
+            }),
+            OutageAnswer::PublicTag { digest, age_ms } => Kind::PublicTag(wire::OutageTag {
+                digest: digest.to_wire().into(),
+                age_ms,
+                hides_public: false,
             }),
             OutageAnswer::Named(digest) => Kind::Named(digest.to_wire().into()),
             OutageAnswer::Withdrawn { age_ms } => Kind::WithdrawnAgeMs(age_ms),
@@ -109,6 +127,11 @@ impl TryFrom<wire::OutageAnswer> for OutageAnswer {
                 Kind::Confirmed(tag) => Self::Confirmed {
                     digest: Digest::from_wire(&tag.digest)?,
                     age_ms: tag.age_ms,
+                    hides_public: tag.hides_public,
+                },
+                Kind::PublicTag(tag) => Self::PublicTag {
+                    digest: Digest::from_wire(&tag.digest)?,
+                    age_ms: tag.age_ms,
                 },
                 Kind::Named(digest) => Self::Named(Digest::from_wire(&digest)?),
                 Kind::WithdrawnAgeMs(age_ms) => Self::Withdrawn { age_ms },
@@ -143,10 +166,15 @@ mod tests {
 
     use super::*;
 
-    fn answers() -> [OutageAnswer; 7] {
+    fn answers() -> [OutageAnswer; 8] {
         let digest = Digest::sha256(b"a");
         [
-            OutageAnswer::Confirmed { digest, age_ms: 1 },
+            OutageAnswer::Confirmed {
+                digest,
+                age_ms: 1,
+                hides_public: true,
+            },
+            OutageAnswer::PublicTag { digest, age_ms: 1 },
             OutageAnswer::Named(digest),
             OutageAnswer::Withdrawn { age_ms: 0 },
             OutageAnswer::Public,
@@ -172,7 +200,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_answer_survives_the_wire_and_a_damaged_one_is_refused_or_valid(kind in 0..7usize, at: usize, byte: u8) {
+        fn an_answer_survives_the_wire_and_a_damaged_one_is_refused_or_valid(kind in 0..8usize, at: usize, byte: u8) {
             let answer = answers()[kind].clone();
             let mut bytes = wire::OutageAnswer::from(answer.clone()).encode_to_vec();
             prop_assert_eq!(parse(&bytes), Some(answer));

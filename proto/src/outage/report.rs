@@ -64,6 +64,8 @@ pub struct TagStanding {
     /// When the node stops serving it.
     pub until_ms: u64,
     pub is_blocked: bool,
+    /// As in [`TagClaim::Confirmed`](super::tags::TagClaim::Confirmed).
+    pub hides_public: bool,
 }
 
 /// An index, or an image without one.
@@ -180,6 +182,7 @@ impl From<&RepositoryStanding> for wire::RepositoryStanding {
             confirmed_ms: tag.confirmed_ms,
             until_ms: tag.until_ms,
             blocked: tag.is_blocked,
+            hides_public: tag.hides_public,
         };
         let withdrawn = |(reference, at_ms): &(Reference, u64)| wire::WithdrawnName {
             reference: reference.to_string(),
@@ -242,6 +245,7 @@ impl TryFrom<wire::TagStanding> for TagStanding {
             confirmed_ms: tag.confirmed_ms,
             until_ms: tag.until_ms,
             is_blocked: tag.blocked,
+            hides_public: tag.hides_public,
         })
     }
 }
@@ -311,6 +315,7 @@ mod tests {
             confirmed_ms: 1,
             until_ms: 2,
             is_blocked: true,
+            hides_public: true,
         };
         let platform = PlatformStanding {
             digest,

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -337,6 +338,49 @@ fn the_newest_record_of_a_tag_wins_although_a_holders_probe_is_slow() {
         sleep(Duration::from_secs(1)).await;
         company.fail(Some((503, "")));
         pull(TestClient::new(newest, HOST)?, &new).await
+    });
+}
+
+#[test]
+fn a_later_public_image_replaces_a_private_one_unless_logins_are_shown_another() {
+    scene::run("open_in_outage_turned_public", async |scene| {
+        let (mut company, public) = (Company::start(), RegistryContent::default());
+        let (content, failure) = (company.content.clone(), company.failure.clone());
+        let (for_all, is_open) = (public.clone(), Arc::new(AtomicBool::new(false)));
+        let opened = is_open.clone();
+        company.server = MockServer::start(move |request| {
+            let is_public = request.path.starts_with("/v2/team/virtual/")
+                || request.path.starts_with("/v2/team/app/") && opened.load(Ordering::Relaxed);
+            match *failure.lock() {
+                None if is_public && request.header("authorization") == "Bearer anonymous" => {
+                    for_all.respond(request)
+                }
+                failure => respond(&content, failure, request),
+            }
+        });
+        let publish = |repository: &str| {
+            let layer = GeneratedLayer::file(repository, LAYER_SIZE);
+            ImageMaker::new(&public, repository).push("v1", &[layer])
+        };
+        let cluster = company.cluster(scene, 3, listing).await?;
+        let [member, anonymous, receiver] = &cluster.mirrors[..] else {
+            unreachable!()
+        };
+        let (old, hidden) = (company.push("team/app", &["old"]), publish("team/virtual"));
+        let own = company.push("team/virtual", &["own"]);
+        pull_as_member(member, &old).await?;
+        pull_as_member(member, &own).await?;
+        is_open.store(true, Ordering::Relaxed);
+        let new = publish("team/app");
+        // Ages order records no more finely than a request travels.
+        sleep(Duration::from_secs(1)).await;
+        pull_without_login(anonymous, &new).await?;
+        pull_without_login(anonymous, &hidden).await?;
+        // The holders announce their records meanwhile.
+        sleep(Duration::from_secs(1)).await;
+        company.fail(Some((503, "")));
+        pull(TestClient::new(receiver, HOST)?, &new).await?;
+        pull_as_member(receiver, &own).await
     });
 }
 

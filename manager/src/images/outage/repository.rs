@@ -186,7 +186,8 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
             private.iter().any(|it| it.1.confirmed_ms > 0),
         );
         let is_answered_private = self.reports.is_listed_anywhere
-            && private.iter().any(|it| it.0.lists && it.1.confirmed_ms > 0);
+            && private.iter().any(|it| it.0.lists && it.1.confirmed_ms > 0)
+            && self.choose(&reference, &private, &public) != TagChoice::Public;
         let is_gone = !self.is_public
             || self.withdrawn_at(Public, &reference) >= newest(&public).map(|it| it.confirmed_ms);
         let (kind, (digest, outcome)) = if let Some(import) = newest(&imported) {
@@ -199,10 +200,7 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
             || is_gone && is_confirmed_private
             || !self.is_public && !private.is_empty() && self.reports.is_listed_anywhere
         {
-            (
-                Private,
-                self.private_tag(&reference, &private, !public.is_empty())?,
-            )
+            (Private, self.private_tag(&reference, &private, &public)?)
         } else if is_gone {
             (
                 Public,
@@ -228,26 +226,43 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         Some(found)
     }
 
-    fn private_tag(
+    /// What a new node would choose from the answers of the nodes that list the repository.
+    fn choose(
         &self,
         reference: &Reference,
-        records: &[NodeTag<'a>],
-        has_public_record: bool,
-    ) -> Option<(Digest, Outcome)> {
-        let answering = records
+        private: &[NodeTag<'a>],
+        public: &[NodeTag<'a>],
+    ) -> TagChoice {
+        let answering = private
             .iter()
             .filter(|it| it.0.lists && self.reports.is_valid(it.1.until_ms));
-        let is_public =
-            self.is_public && (has_public_record || self.withdrawn_at(Public, reference).is_some());
+        let is_public = self.is_public
+            && (!public.is_empty() || self.withdrawn_at(Public, reference).is_some());
+        let public = public
+            .iter()
+            .filter(|it| it.0.lists && it.0.standing.public_ms > 0);
         let claims = answering
-            .map(|it| TagClaim::of_record(it.1.digest, it.1.confirmed_ms))
+            .map(|it| TagClaim::of_record(it.1.digest, it.1.confirmed_ms, it.1.hides_public))
+            .chain(public.map(|it| TagClaim::PublicTag {
+                digest: it.1.digest,
+                at_ms: it.1.confirmed_ms,
+            }))
             .chain(
                 self.withdrawn_at(Private, reference)
                     .map(|at_ms| TagClaim::Withdrawn { at_ms }),
             )
             .chain(is_public.then_some(TagClaim::Public));
+        choose_tag(claims)
+    }
+
+    fn private_tag(
+        &self,
+        reference: &Reference,
+        records: &[NodeTag<'a>],
+        public: &[NodeTag<'a>],
+    ) -> Option<(Digest, Outcome)> {
         let (last, closed) = (newest(records)?, self.closed());
-        let cause = match choose_tag(claims) {
+        let cause = match self.choose(reference, records, public) {
             TagChoice::Confirmed { digest, .. } | TagChoice::Named(digest) => {
                 return Some((digest, self.content(Private, digest)));
             }
@@ -258,7 +273,9 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
             }
             TagChoice::Disputed => closed.unwrap_or(OutageCause::Disputed),
             _ if records.iter().all(|it| !it.0.lists) => OutageCause::NotListed,
-            TagChoice::Withdrawn | TagChoice::Unknown => closed.unwrap_or(OutageCause::Unconfirmed),
+            TagChoice::Public | TagChoice::Withdrawn | TagChoice::Unknown => {
+                closed.unwrap_or(OutageCause::Unconfirmed)
+            }
         };
         Some((last.digest, Err(cause)))
     }

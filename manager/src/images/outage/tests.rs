@@ -31,6 +31,7 @@ fn holding(name: &str, kind: StandingKind, version: u64) -> RepositoryStanding {
             confirmed_ms: version,
             until_ms: u64::MAX,
             is_blocked: false,
+            hides_public: false,
         }],
         images: vec![ImageStanding {
             digest,
@@ -180,6 +181,20 @@ fn a_tag_is_judged_by_its_newest_image_and_the_older_one_by_its_digest() {
             (forecast.verdict, &*forecast.summary),
             (OutageVerdict::No, "1 of 2 images would still pull")
         );
+    }
+}
+
+#[test]
+fn a_tag_that_has_become_public_is_judged_by_its_public_image() {
+    for (hides_public, expected) in [(false, Some(LayersMissing)), (true, None)] {
+        let mut private = holding(APP, Private, 1);
+        private.tags[0].hides_public = hides_public;
+        let public = with_blobs(holding(APP, Public, 2), [true, false], [true, false]);
+        let nodes = [
+            node("a", Some("*"), [private]),
+            node("b", Some("*"), [public]),
+        ];
+        assert_eq!(cause(nodes), expected);
     }
 }
 

@@ -130,7 +130,7 @@ impl HolderRules<'_> {
             found.extend(open.map(|registry| keys::content(registry, digest)));
         }
 
-        let mut tags = HashMap::<(Repository, Tag), (Option<TagRecord>, bool)>::new();
+        let mut tags = HashMap::<(Repository, Tag), (Option<TagRecord>, Option<TagRecord>)>::new();
         for (repository, reference) in self.runtime.names.keys() {
             if let Reference::Tag(tag) = reference {
                 tags.entry((repository.clone(), tag.clone())).or_default();
@@ -143,18 +143,18 @@ impl HolderRules<'_> {
             for records in records.into_iter().filter(|it| is_shared(&it.repository)) {
                 for (tag, record) in records.tags {
                     let known = tags.entry((records.repository.clone(), tag)).or_default();
-                    *known = if is_public {
-                        (known.0.take(), true)
+                    if is_public {
+                        known.1 = Some(record);
                     } else {
-                        (Some(record), false)
-                    };
+                        known.0 = Some(record);
+                    }
                 }
             }
         }
-        for ((repository, tag), (record, has_public_record)) in
+        for ((repository, tag), (private, public)) in
             tags.into_iter().filter(|it| is_shared(&it.0.0))
         {
-            match self.tag(&repository, &tag, record, has_public_record) {
+            match self.tag(&repository, &tag, private, public) {
                 Some(TagClaim::Confirmed { at_ms, .. }) => {
                     found.insert(keys::confirmed(&repository, &tag));
                     found.extend(
@@ -162,7 +162,7 @@ impl HolderRules<'_> {
                     );
                 }
                 Some(TagClaim::Named(_)) => found.extend([keys::named(&repository, &tag)]),
-                Some(TagClaim::Public) => {
+                Some(TagClaim::Public | TagClaim::PublicTag { .. }) => {
                     found.extend([keys::objection(&repository, &Reference::Tag(tag))])
                 }
                 Some(TagClaim::Withdrawn { .. }) | None => {}

@@ -28,7 +28,15 @@ impl HolderAnswer {
     pub(super) fn received(answer: OutageAnswer, asked_ms: u64) -> Self {
         let at = |age_ms| asked_ms.saturating_sub(age_ms);
         Self::Claim(match answer {
-            OutageAnswer::Confirmed { digest, age_ms } => TagClaim::of_record(digest, at(age_ms)),
+            OutageAnswer::Confirmed {
+                digest,
+                age_ms,
+                hides_public,
+            } => TagClaim::of_record(digest, at(age_ms), hides_public),
+            OutageAnswer::PublicTag { digest, age_ms } => TagClaim::PublicTag {
+                digest,
+                at_ms: at(age_ms),
+            },
             OutageAnswer::Named(digest) => TagClaim::Named(digest),
             OutageAnswer::Withdrawn { age_ms } => TagClaim::Withdrawn { at_ms: at(age_ms) },
             OutageAnswer::Public => TagClaim::Public,
@@ -49,7 +57,16 @@ impl HolderAnswer {
 fn message_of(claim: TagClaim, arrived_ms: u64) -> OutageAnswer {
     let age = |at_ms| arrived_ms.saturating_sub(at_ms);
     match claim {
-        TagClaim::Confirmed { digest, at_ms } => OutageAnswer::Confirmed {
+        TagClaim::Confirmed {
+            digest,
+            at_ms,
+            hides_public,
+        } => OutageAnswer::Confirmed {
+            digest,
+            age_ms: age(at_ms),
+            hides_public,
+        },
+        TagClaim::PublicTag { digest, at_ms } => OutageAnswer::PublicTag {
             digest,
             age_ms: age(at_ms),
         },
@@ -86,7 +103,9 @@ impl ContentService {
             };
             if !matches!(
                 answer,
-                OutageAnswer::Withdrawn { .. } | OutageAnswer::Public
+                OutageAnswer::Withdrawn { .. }
+                    | OutageAnswer::Public
+                    | OutageAnswer::PublicTag { .. }
             ) {
                 self.0.outage.count("node");
             }

@@ -14,7 +14,7 @@ use darner_mirror_store::{ContentStore, TagRecord};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::outage::answer::OutageAnswer;
-use darner_proto::outage::tags::TagClaim;
+use darner_proto::outage::tags::{TagChoice, TagClaim, choose_tag};
 use darner_proto::peer::ResolveTarget;
 
 use super::RuntimeView;
@@ -78,13 +78,9 @@ impl<'a> HolderRules<'a> {
         };
         match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                let has_public_record = self.public.tag(repository, tag).is_some();
-                let claim = self.tag(
-                    repository,
-                    tag,
-                    store.tag(repository, tag),
-                    has_public_record,
-                );
+                let (private, public) =
+                    (store.tag(repository, tag), self.public.tag(repository, tag));
+                let claim = self.tag(repository, tag, private, public);
                 claim.map(OutageHolding::Claim)
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
@@ -99,27 +95,35 @@ impl<'a> HolderRules<'a> {
         }
     }
 
-    /// `record` is the private one.
     pub(super) fn tag(
         &self,
         repository: &Repository,
         tag: &Tag,
-        record: Option<TagRecord>,
-        has_public_record: bool,
+        private: Option<TagRecord>,
+        public: Option<TagRecord>,
     ) -> Option<TagClaim> {
         let objection = self.objection(
             repository,
             &ResolveTarget::Manifest(Reference::Tag(tag.clone())),
         );
-        let is_public = has_public_record && self.public.public_since(repository).is_some();
+        let public = public.filter(|_| self.public.public_since(repository).is_some());
+        let public = public.map(|it| TagClaim::PublicTag {
+            digest: it.digest,
+            at_ms: it.checked_ms,
+        });
+        let hides_public = self.private.store().tag_hides_public(repository, tag);
         match (
             objection,
-            record.map(|it| TagClaim::of_record(it.digest, it.checked_ms)),
+            private.map(|it| TagClaim::of_record(it.digest, it.checked_ms, hides_public)),
         ) {
             _ if !self.serves_stale_tags(repository) => None,
             (Some(withdrawn @ TagClaim::Withdrawn { .. }), _) => Some(withdrawn),
-            (_, Some(confirmed @ TagClaim::Confirmed { .. })) => Some(confirmed),
-            _ if is_public || objection.is_some() => Some(TagClaim::Public),
+            (_, Some(confirmed @ TagClaim::Confirmed { .. }))
+                if choose_tag(public.into_iter().chain([confirmed])) != TagChoice::Public =>
+            {
+                Some(confirmed)
+            }
+            _ if public.is_some() || objection.is_some() => public.or(objection),
             (_, received) => self
                 .runtime
                 .tag(repository, tag)

@@ -86,7 +86,7 @@ impl ContentService {
         }
         let mut freshness = Freshness::Current;
         if let (ResolveTarget::Manifest(Reference::Tag(tag)), Some(record)) = (target, &found.tag) {
-            keep_tag(private, repository, tag, record);
+            keep_tag(private, (repository, tag), record, found.hides_public);
             freshness = Freshness::Stale;
         }
         Ok(Descriptor {
@@ -101,17 +101,28 @@ impl ContentService {
     }
 }
 
-fn keep_tag(private: &PrivateContent, repository: &Repository, tag: &Tag, record: &TagRecord) {
+fn keep_tag(
+    private: &PrivateContent,
+    (repository, tag): (&Repository, &Tag),
+    record: &TagRecord,
+    hides_public: bool,
+) {
     let (store, target) = (
         private.store(),
         ResolveTarget::Manifest(Reference::Tag(tag.clone())),
     );
     store.reinstate(repository, Some(&target), record.checked_ms);
+    let mut kept = Ok(());
     if store
         .tag(repository, tag)
         .is_none_or(|known| known.checked_ms < record.checked_ms)
-        && let Err(error) = store.set_tag(repository, tag, record)
     {
+        kept = store.set_tag(repository, tag, record);
+    }
+    if hides_public && !store.tag_hides_public(repository, tag) {
+        kept = kept.and(store.set_tag_hides_public((repository, tag), &record.digest));
+    }
+    if let Err(error) = kept {
         tracing::debug!(source = %repository, %error, "a tag's record is not on disk yet");
     }
 }

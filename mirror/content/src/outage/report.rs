@@ -207,6 +207,11 @@ impl ReportScan<'_> {
                 confirmed_ms: record.checked_ms,
                 until_ms,
                 is_blocked: service.blocked.tag(&repository, tag),
+                hides_public: kind == StandingKind::Private
+                    && self
+                        .rules
+                        .as_ref()
+                        .is_some_and(|it| it.private.store().tag_hides_public(&repository, tag)),
             });
         }
         let mut roots = self.roots(names.manifests.iter());

@@ -44,6 +44,8 @@ pub(super) struct OutageFind {
     pub(super) result: Result<FoundContent, OutageGap>,
     /// The record for the tag that was requested.
     pub(super) tag: Option<TagRecord>,
+    /// As in [`TagClaim::Confirmed`].
+    pub(super) hides_public: bool,
     /// The registry has shown a login a private image under that tag.
     pub(super) is_known_private: bool,
 }
@@ -68,6 +70,7 @@ impl OutageFind {
         Self {
             result,
             tag: None,
+            hides_public: false,
             is_known_private: false,
         }
     }
@@ -141,12 +144,16 @@ impl<'a> OutageSearch<'a> {
                 ..OutageFind::of(Err(gap))
             })
         };
-        let (digest, checked_ms) = match choose_tag(claims) {
-            TagChoice::Confirmed { digest, at_ms } => (digest, at_ms),
-            TagChoice::Named(digest) => (digest, 0),
+        let (digest, checked_ms, hides_public) = match choose_tag(claims) {
+            TagChoice::Confirmed {
+                digest,
+                at_ms,
+                hides_public,
+            } => (digest, at_ms, hides_public),
+            TagChoice::Named(digest) => (digest, 0, false),
             TagChoice::Withdrawn => return refused(OutageGap::Withdrawn),
             TagChoice::Disputed => return refused(OutageGap::Disputed),
-            TagChoice::Unknown => return None,
+            TagChoice::Public | TagChoice::Unknown => return None,
         };
         Some(OutageFind {
             result: self
@@ -154,6 +161,7 @@ impl<'a> OutageSearch<'a> {
                 .await
                 .unwrap_or(Err(OutageGap::NoManifest)),
             tag: Some(TagRecord { digest, checked_ms }),
+            hides_public,
             is_known_private,
         })
     }
@@ -299,7 +307,9 @@ impl<'a> OutageSearch<'a> {
         if holders.is_empty()
             && matches!(
                 rules.holding(self.repository, &target),
-                None | Some(OutageHolding::Claim(TagClaim::Public))
+                None | Some(OutageHolding::Claim(
+                    TagClaim::Public | TagClaim::PublicTag { .. }
+                ))
             )
         {
             return None;

@@ -66,6 +66,7 @@ fn granted(number: u8) -> Box<GrantedContent> {
         request,
         known,
         was_linked: false,
+        hides_public: false,
         requested_ms: None,
         manifest: None,
     })
@@ -458,6 +459,26 @@ fn common_requests_take_these_steps() {
             "{facts:?}"
         );
     }
+}
+
+#[test]
+fn a_private_tag_hides_only_a_public_image_that_the_registry_has_just_named() {
+    let hides = |anonymous| {
+        let world = World {
+            anonymous,
+            own: Answer::Digest(1),
+            record: Some(0),
+            grant: None,
+            token_service_works: true,
+            failed_login: None,
+        };
+        let (resolved, _) = world.resolve(of_tag(ClientView::Credentials));
+        matches!(resolved, Resolved::Private(granted) if granted.hides_public)
+    };
+    assert!(hides(Answer::Digest(0)));
+    assert!(!hides(Answer::Digest(1)));
+    assert!(!hides(Answer::Challenge));
+    assert!(!hides(Answer::Outage(FailureCause::RateLimited)));
 }
 
 #[test]

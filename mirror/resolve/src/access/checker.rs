@@ -71,6 +71,8 @@ pub struct GrantedContent {
     pub known: KnownContent,
     /// Whether the private store had it for this repository before.
     pub was_linked: bool,
+    /// Whether anonymous clients get another image under this name.
+    pub hides_public: bool,
     /// When upstream was asked; `None` under an earlier grant, or once the answer is recorded.
     pub requested_ms: Option<u64>,
     /// The manifest, if upstream has just sent it.
@@ -119,6 +121,7 @@ impl GrantedContent {
             request,
             known,
             was_linked: true,
+            hides_public: false,
             requested_ms: None,
             manifest: None,
         })

@@ -64,6 +64,7 @@ impl AccessChecker {
                 .links()
                 .get(&request.repository, &known.digest)
                 .is_some(),
+            hides_public: false,
             request,
             known,
             requested_ms: Some(requested_ms),
@@ -212,6 +213,9 @@ impl AccessChecker {
                 checked_ms: now_ms(),
             };
             log_store_failure(store.set_tag(repository, tag, &record));
+            if granted.hides_public {
+                log_store_failure(store.set_tag_hides_public((repository, tag), &digest));
+            }
         }
     }
 }
