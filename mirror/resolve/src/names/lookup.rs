@@ -6,6 +6,7 @@
 //!
 //! The last known answer is used only after a request for this very name has failed or is overdue, here or at an owner.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use darner_mirror_swarm::ClusterWait;
@@ -13,6 +14,7 @@ use darner_mirror_upstream::{RegistryReach, RequestBudget, Watched};
 use darner_proto::id::{Host, Role};
 use darner_proto::peer::{FailureCause, LookupFailure};
 use darner_proto::timeouts;
+use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -70,17 +72,38 @@ impl<S: LookupSources> Lookup<S> {
 
     async fn current_answer(&self) -> LookupAnswer {
         let (began_at, owner_waits) = (Instant::now(), Notify::new());
+        let has_probed = OnceLock::new();
+        let probe = async {
+            let _ = has_probed.set(());
+            Watched::new(&self.budget, |budget| self.sources.probe(budget))
+                .in_time()
+                .await
+        };
+        let probe = probe.boxed().shared();
         let of_owner = tokio::select! {
             biased;
             answer = self.ask_owners(&owner_waits) => answer,
-            Some(answer) = self.overtake(&owner_waits) => return self.confirm_refusal(answer).await,
+            Some(answer) = self.overtake(probe.clone(), &owner_waits) => {
+                drop(probe);
+                return self.confirm_refusal(answer).await;
+            }
+        };
+        // After owners that fail late, a new request would become overdue only after the client's deadline. So the probe goes on.
+        let probe = Some(probe).filter(|_| of_owner.is_none() && has_probed.get().is_some());
+        let after_overdue_probe = async {
+            probe?.await.is_none().then_some(())?;
+            self.stale(None, FailureCause::TimedOut).await
         };
         let method = match of_owner.as_ref().and_then(LookupAnswer::failure) {
             Some(FailureCause::RefusesAll) => CheckMethod::HeadInRefusal,
             _ => CheckMethod::Head,
         };
         let answer = match of_owner {
-            None => self.ask_registry(method, None, None).await,
+            None => tokio::select! {
+                biased;
+                answer = self.ask_registry(method, None, None) => answer,
+                Some(held) = after_overdue_probe.boxed() => held,
+            },
             Some(LookupAnswer::Found(found)) if self.is_tag && found.stale => {
                 self.ask_registry(method, Some(began_at), Some(found)).await
             }
@@ -132,8 +155,12 @@ impl<S: LookupSources> Lookup<S> {
     }
 
     /// An answer without the owners, if they take long. A probe comes first, so that a registry that is slow for all nodes
-    /// sends its manifest once.
-    async fn overtake(&self, owner_waits: &Notify) -> Option<LookupAnswer> {
+    /// sends its manifest once. The probe yields `None` when it is overdue.
+    async fn overtake(
+        &self,
+        probe: impl Future<Output = Option<Result<(), FailureCause>>>,
+        owner_waits: &Notify,
+    ) -> Option<LookupAnswer> {
         // Without seeds each repository has other owners, and each of them would need seconds to see the hang for itself.
         let knows_hang = self.sources.reach() == RegistryReach::Hanging
             && !self.owners.is_empty()
@@ -145,8 +172,7 @@ impl<S: LookupSources> Lookup<S> {
         };
         sleep(head_start).await;
         let sent_at = Instant::now();
-        let mut probe = Watched::new(&self.budget, |budget| self.sources.probe(budget));
-        let cause = match probe.in_time().await {
+        let cause = match probe.await {
             Some(Ok(())) => {
                 // An owner that is as fast as this node has its `HEAD` answered by now, and its `GET` after as long again.
                 sleep(sent_at.elapsed()).await;
@@ -163,7 +189,6 @@ impl<S: LookupSources> Lookup<S> {
             Some(Err(cause)) => cause,
             None => FailureCause::TimedOut,
         };
-        drop(probe);
         if !knows_hang {
             owner_waits.notified().await;
         }

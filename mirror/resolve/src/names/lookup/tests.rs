@@ -230,6 +230,24 @@ fn sources_are_tried_in_order() {
 }
 
 #[test]
+fn an_owner_that_fails_late_does_not_restart_the_wait_for_the_registry() {
+    for (head_ms, is_stale, took_ms) in [(20_000, true, 8001), (4000, false, 10_000)] {
+        let world = World {
+            owners: vec![(Verdict::Silent, 6000)],
+            head: (Verdict::Found, head_ms),
+            get: (Verdict::Found, 10),
+            last_known: (true, 1),
+        };
+        let run = world.run(|_| {});
+        assert!(
+            matches!(&run.answer, LookupAnswer::Found(found) if found.stale == is_stale),
+            "{run:?}"
+        );
+        assert_eq!(run.took.as_millis(), took_ms, "{run:?}");
+    }
+}
+
+#[test]
 fn a_tag_that_has_not_left_the_queue_is_not_served_from_a_record() {
     let world = World {
         owners: Vec::new(),
