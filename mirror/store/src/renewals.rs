@@ -3,7 +3,7 @@
 //! A renewal finds that a tag and its digest still exist. It does not say what the tag resolves to now, so its time is kept
 //! apart from the [`TagRecord`](crate::TagRecord), and is dropped when the digest changes.
 //!
-//! Private tags have no renewals. There the same field says when a login got the digest while anonymous clients got another.
+//! Private tags have no renewals. Their field is set if a client with credentials got the digest while anonymous clients got another.
 //!
 //! The time follows the byte for protection in a stored tag. Versions up to 0.4.0 ignore it, and do not write it.
 
@@ -68,7 +68,7 @@ impl ContentStore {
         })
     }
 
-    /// For the store of private content. Fails like [`ContentStore::set_tag`].
+    /// Marks a private tag for which anonymous clients get another image. Fails like [`ContentStore::set_tag`].
     pub fn set_tag_hides_public(
         &self,
         name: (&Repository, &Tag),

@@ -18,7 +18,7 @@ use crate::wire::outage_answer::Kind;
 /// Ages count from the sender's clock, so the nodes' clocks may differ.
 #[derive(Clone, PartialEq, Eq)]
 pub enum OutageAnswer {
-    /// The registry has named this digest for a login's pull of the tag.
+    /// The registry has named this digest for a pull of the tag with credentials.
     Confirmed {
         digest: Digest,
         age_ms: u64,

@@ -5,7 +5,7 @@ use crate::digest::Digest;
 /// What one node knows of a tag. Times are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TagClaim {
-    /// The registry has named this digest for a login's pull.
+    /// The registry has named this digest for a pull with credentials.
     Confirmed {
         digest: Digest,
         at_ms: u64,
@@ -40,7 +40,8 @@ pub enum TagChoice {
 
 /// The newest word of the registry decides. Names from containerd count only without one, and only if they agree.
 ///
-/// A registry may show logins another image than anonymous clients. If a node has seen that, no public record counts.
+/// A registry may give clients with credentials a different image than anonymous ones. If a node has seen that, public
+/// records are ignored.
 pub fn choose_tag(claims: impl IntoIterator<Item = TagClaim>) -> TagChoice {
     let (mut confirmed, mut withdrawn_ms, mut is_public) = (None, None, false);
     let (mut named, mut public, mut hides_public) = (TagChoice::Unknown, None, false);

@@ -545,7 +545,7 @@ impl OtherNodes {
 
     /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
     ///
-    /// A node that lacks CPU time answers late. Its answer may be the only one, so the short wait applies only after another.
+    /// A node that lacks CPU time answers late. Its answer may be the only one, so [`timeouts::HELD_RECORD`] counts from the first answer.
     pub(super) async fn newest(
         &self,
         holders: &[Host],

@@ -51,7 +51,7 @@ pub struct HeldName {
 pub enum RenewalOutcome {
     /// The registry had the name at this time, in Unix milliseconds.
     Exists(u64),
-    /// The same, but no seed has renewed its record, which is the one that other nodes get in an outage.
+    /// As `Exists`, but only this node's record is renewed. In an outage, other nodes get the seed's record.
     ExistsWithoutSeed(u64),
     Refused,
     Unanswered,
