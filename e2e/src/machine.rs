@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::net::{TcpListener, TcpSocket};
@@ -40,20 +41,53 @@ pub(crate) fn append_line(name: &str, line: &str) -> Result<()> {
 }
 
 /// The tested `darner`: `DARNER_PROGRAM`, or the binary built with the same profile.
+///
+/// Cargo does not rebuild that binary for this crate's tests, so a stale one is refused.
 pub fn darner() -> Result<PathBuf> {
-    let path = match setting("DARNER_PROGRAM") {
-        Some(path) => PathBuf::from(path),
-        None => {
-            let executable_path = std::env::current_exe().context("the test's own executable")?;
-            profile_directory(&executable_path)?.join("darner")
+    // Checked once, so that an edit does not fail the tests that are already running.
+    static FRESHNESS: OnceLock<Result<(), String>> = OnceLock::new();
+
+    if let Some(path) = setting("DARNER_PROGRAM").map(PathBuf::from) {
+        ensure!(
+            path.is_file(),
+            "DARNER_PROGRAM: {} is missing",
+            path.display()
+        );
+        return Ok(path);
+    }
+    let executable_path = std::env::current_exe().context("the test's own executable")?;
+    let path = profile_directory(&executable_path)?.join("darner");
+    match FRESHNESS.get_or_init(|| check_fresh(&path)) {
+        Ok(()) => Ok(path),
+        Err(reason) => anyhow::bail!(
+            "{} {reason}; run `./test program`, or `cargo build -p darner` with the tests' profile",
+            path.display()
+        ),
+    }
+}
+
+/// Compares a binary with the sources in its dep-info file. An edit to any of them makes cargo rebuild it.
+fn check_fresh(binary: &Path) -> Result<(), String> {
+    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
+    let built = modified(binary).map_err(|_| "is missing")?;
+    // `cargo build` writes this file; `cargo test` does not.
+    let dep_info = std::fs::read_to_string(binary.with_extension("d"))
+        .map_err(|error| format!("may be stale, since its dep-info file is unreadable: {error}"))?;
+    // The format is `BINARY: SOURCE SOURCE ...`, with a backslash before each space in a path.
+    let dep_info = dep_info.replace("\\ ", "\0");
+    for word in dep_info.split_ascii_whitespace().skip(1) {
+        let source = workspace().join(word.replace('\0', " "));
+        // The build script watches Git's `HEAD` and `logs/HEAD`, but a commit changes no code.
+        if source.ends_with("HEAD") {
+            continue;
         }
-    };
-    ensure!(
-        path.is_file(),
-        "{} is missing; build it with `cargo build -p darner`",
-        path.display()
-    );
-    Ok(path)
+        match modified(&source) {
+            Ok(edited) if edited <= built => {}
+            Ok(_) => return Err(format!("is older than {}", source.display())),
+            Err(error) => return Err(format!("was built from {}: {error}", source.display())),
+        }
+    }
+    Ok(())
 }
 
 /// A tool that e2e/install provides, from `target/tools/bin` or the search path.
@@ -155,7 +189,46 @@ fn profile_directory(executable: &Path) -> Result<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, SystemTime};
+
     use super::*;
+
+    #[test]
+    fn a_binary_is_refused_unless_it_is_as_new_as_its_sources() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let write_at = |name: &str, seconds: u64| {
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            let file = std::fs::File::create(path(name)).unwrap();
+            file.set_modified(time).unwrap();
+        };
+        let assert_refused = |expected: &str| {
+            let reason = check_fresh(&path("darner")).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
+        };
+
+        assert_refused("is missing");
+        write_at("darner", 20);
+        assert_refused("dep-info file");
+
+        let [binary, sources @ ..] = ["darner", "HEAD", "main.rs", "a b.rs"]
+            .map(|name| path(name).to_str().unwrap().replace(' ', "\\ "));
+        let dep_info = format!("{binary}: {}\n", sources.join(" "));
+        std::fs::write(path("darner.d"), dep_info).unwrap();
+        write_at("main.rs", 10);
+        write_at("a b.rs", 20);
+        write_at("HEAD", 30);
+        write_at("tests.rs", 30);
+        assert_eq!(check_fresh(&path("darner")), Ok(()));
+
+        write_at("a b.rs", 30);
+        assert_refused(&format!("is older than {}", path("a b.rs").display()));
+        write_at("darner", 40);
+        assert_eq!(check_fresh(&path("darner")), Ok(()));
+
+        std::fs::remove_file(path("main.rs")).unwrap();
+        assert_refused("main.rs");
+    }
 
     #[test]
     fn a_probe_that_stays_open_leaves_the_port_to_a_server() {
