@@ -259,15 +259,22 @@ async fn client_with_a_grant_gets_a_stale_tag_only_after_its_own_request_has_fai
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_content_is_not_sent_to_peers() {
-    let (_fake, front, [image, _]) = tenants().await;
-    pull(&front, "alice/app", &image.layer, ALICE).await;
-    for path in [
-        format!("/v1/tasks/{}/pieces?want=0-0", image.layer),
-        format!("/v1/tasks/{}/pieces?want=0-0", image.manifest),
-    ] {
-        let url = format!("http://{}{path}", front.pieces);
-        let answer = front.client.get(url).send().await.unwrap();
-        assert_eq!(answer.status(), 404, "{path}");
+    let (fake, front, [private, _]) = tenants().await;
+    pull(&front, "alice/app", &private.layer, ALICE).await;
+    let layer = format!("/v2/alice/app/blobs/{}", private.layer);
+    front.until_stored(&layer, &[ALICE]).await;
+    // An unknown route answers 404 too, so a public image is the control. Its size gives it other digests.
+    let public = fake.image("public/app", 6000);
+    assert_eq!(front.get("/v2/public/app/manifests/v1").await.status(), 200);
+    let layer = format!("/v2/public/app/blobs/{}", public.layer);
+    front.until_stored(&layer, &[]).await;
+    for (image, status) in [(public, 200), (private, 404)] {
+        for digest in [image.layer, image.manifest] {
+            let url = format!("http://{}/v1/tasks/{digest}/pieces?want=0-0", front.pieces);
+            let response = front.client.get(&url).send().await.unwrap();
+            assert_eq!(response.status(), status, "{url}");
+            response.bytes().await.unwrap();
+        }
     }
 }
 
