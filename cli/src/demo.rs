@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use darner_service::secret::Secret;
@@ -19,6 +19,7 @@ use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
 
 mod bars;
 mod client;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use darner_proto::file::without_secrets;
@@ -25,6 +25,7 @@ use darner_service::telemetry::{self, TelemetryError};
 use darner_service_kubernetes::NodeEvents;
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::Instant;
 
 use crate::config::{start_faults, warnings};
 

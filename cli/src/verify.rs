@@ -6,7 +6,7 @@ mod runtime;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use darner_proto::digest::Digest;
@@ -16,6 +16,7 @@ use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::mirror_connection::{LOCAL_MIRROR, parse_mirror};
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};

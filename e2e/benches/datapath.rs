@@ -44,7 +44,7 @@ mod swarm;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use content::Blob;
@@ -55,6 +55,7 @@ use report::{Figure, Report};
 use rustix::fs::{Advice, fadvise};
 use servers::{Server, Servers};
 use shaped::Shaped;
+use tokio::time::Instant;
 
 const MIB: u64 = 1 << 20;
 const GIB: f64 = (1u64 << 30) as f64;

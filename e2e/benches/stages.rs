@@ -9,7 +9,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_mirror_exchange::download::{DownloadAction, DownloadEvent, DownloadState, RequestEnd};
@@ -22,6 +22,7 @@ use darner_proto::piece_map::{self, PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::Parent;
 use darner_sha256::{HashState, Kernel};
+use tokio::time::Instant;
 
 const SIZE: u64 = 320 << 20;
 const PIECE: u64 = Geometry::of(SIZE).piece_length();

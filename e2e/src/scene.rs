@@ -7,12 +7,13 @@ use std::fs;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::FutureExt as _;
 use memchr::memmem;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::data::image::TestImages;
 use crate::wait::WAIT_LIMIT;

@@ -2,9 +2,10 @@
 
 use std::fmt::Display;
 use std::panic::Location;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use tokio::time::Instant;
 
 use crate::machine;
 

@@ -6,11 +6,12 @@
 //! OpenAPI description.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::oci::ImageName;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::authority::Authority;
 use crate::authority::join_address::JoinAddress;

@@ -24,7 +24,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_content::outage::{OutageCover, RuntimeView};
 use darner_mirror_limits::runtime::SHARE_OF_FILES;
@@ -44,6 +44,7 @@ use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use folder::{RuntimeFolder, RuntimeFolderError};
 use inventory::RuntimeInventory;

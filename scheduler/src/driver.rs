@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::id::TaskId;
 use darner_proto::scheduler::NodeMessage;
@@ -21,6 +21,7 @@ use darner_service::identity::{PeerCaller, PeerRole};
 use darner_service::own_address::{CallerAddresses, ColocatedRoles};
 use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};

@@ -4,9 +4,9 @@
 //! *beat*: a multiple of one of a few intervals since the start of the process.
 
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::time::{self, Sleep};
+use tokio::time::{self, Instant, Sleep};
 
 /// Each is a multiple of the next. The first is the interval of an idle node's heartbeats to its schedulers.
 const INTERVALS: [Duration; 3] = [
@@ -17,14 +17,18 @@ const INTERVALS: [Duration; 3] = [
 
 /// The first beat.
 pub fn epoch() -> Instant {
-    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
-    *EPOCH
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "runtimes with paused clocks share it"
+    )]
+    static EPOCH: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
+    Instant::from_std(*EPOCH)
 }
 
 /// The last beat that is at most `pause` away.
-pub fn within(pause: Duration) -> time::Instant {
-    let now = time::Instant::now();
-    now + shortened(now.into_std().saturating_duration_since(epoch()), pause)
+pub fn within(pause: Duration) -> Instant {
+    let now = Instant::now();
+    now + shortened(now.saturating_duration_since(epoch()), pause)
 }
 
 /// Sleeps until [`within`].

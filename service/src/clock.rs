@@ -2,8 +2,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+#[expect(clippy::disallowed_methods, reason = "the one place that reads it")]
+pub fn system_time() -> SystemTime {
+    SystemTime::now()
+}
+
 pub fn unix_time() -> Duration {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    let since = system_time().duration_since(UNIX_EPOCH);
     since.unwrap_or_default()
 }
 

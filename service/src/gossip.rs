@@ -6,7 +6,7 @@
 //! The owner of the pieces listener passes the packets that it receives to [`GossipHandle::receive`].
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::gossip::{Member, MemberDetails};
@@ -14,7 +14,7 @@ use darner_proto::id::HostId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::beat;
 use crate::clock::now_ms;
@@ -309,7 +309,7 @@ impl GossipDriver {
 /// Sleeps until `due`; never completes for `None`.
 async fn until(due: Option<Instant>) {
     match due {
-        Some(due) => sleep_until(due.into()).await,
+        Some(due) => sleep_until(due).await,
         None => std::future::pending().await,
     }
 }

@@ -10,7 +10,6 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::error::Error;
 use std::io;
 use std::panic::PanicHookInfo;
-use std::time::SystemTime;
 
 use rustls::CertificateError;
 use tracing_subscriber::field::RecordFields;
@@ -21,6 +20,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{Layer, Registry};
 
+use crate::clock::system_time;
 use crate::printable::printable;
 use crate::settings::{LogFormat, LogSettings};
 
@@ -53,7 +53,7 @@ pub fn with_causes(error: &(dyn Error + 'static)) -> String {
         | CertificateError::NotValidYetContext { .. },
     ) = certificate_error(error)
     {
-        let now = humantime::format_rfc3339_seconds(SystemTime::now());
+        let now = humantime::format_rfc3339_seconds(system_time());
         text = format!("{text}; if the clock of this machine is wrong, set it: it says {now}");
     }
     text

@@ -118,7 +118,7 @@ impl TraceSpan {
                 parent: parent(),
                 name: name.to_string(),
                 kind,
-                start: SystemTime::now(),
+                start: crate::clock::system_time(),
                 details: Mutex::default(),
                 started: OnceLock::new(),
             })
@@ -163,7 +163,7 @@ impl Drop for TraceSpan {
         let Some(node) = self.0.take() else {
             return;
         };
-        let end = SystemTime::now();
+        let end = crate::clock::system_time();
         match node.parent.awaited() {
             Some(adoption) => adoption.export_later(node, end),
             None => node.export(end),

@@ -8,6 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
+use darner_service::clock::system_time;
+
 use crate::edit::line_endings::without_mark;
 
 /// Larger files are refused: no runtime has a configuration of this size.
@@ -294,7 +296,7 @@ impl HostRoot {
         let uptime = self.text("/proc/uptime")?;
         let uptime = uptime.split(' ').next()?.parse().ok()?;
         let uptime = Duration::try_from_secs_f64(uptime).ok()?;
-        SystemTime::now().checked_sub(uptime.saturating_sub(started))
+        system_time().checked_sub(uptime.saturating_sub(started))
     }
 }
 
@@ -397,13 +399,13 @@ mod tests {
     /// The clock's resolution is 10 ms.
     #[test]
     fn process_start_time_is_later_than_earlier_events() {
-        let before = SystemTime::now() - Duration::from_millis(20);
+        let before = system_time() - Duration::from_millis(20);
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let host = HostRoot::new(PathBuf::from("/"));
         let started = host.started(i32::try_from(child.id()).unwrap());
         child.kill().unwrap();
         child.wait().unwrap();
-        let (started, after) = (started.unwrap(), SystemTime::now());
+        let (started, after) = (started.unwrap(), system_time());
         assert!(before < started && started <= after, "{started:?}");
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
 use darner_mirror_swarm::sessions::{SessionInput, SessionOutput};
@@ -10,6 +10,7 @@ use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage, split_owners};
 use darner_scheduler::swarm::{self, SchedulerOptions, SchedulerState, SessionId};
+use tokio::time::Instant;
 
 use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, SimPendingWork, World};

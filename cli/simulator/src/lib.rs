@@ -34,7 +34,9 @@ mod window;
 mod world;
 mod zones;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use plan::SimPlan;
 pub use plot::draw;

@@ -1,13 +1,14 @@
 //! Formats the API's values for people. A missing value is an empty text.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
 use darner_api::images::ImageSummary;
 use darner_api::plan::JobPlan;
 use darner_proto::hub::Revision;
 use darner_proto::oci::ImageName;
+use darner_service::clock::system_time;
 
 pub(super) use darner_service::printable::printable;
 
@@ -108,7 +109,7 @@ pub(super) fn ago(ms: u64) -> String {
         return String::new();
     }
     let at = UNIX_EPOCH + Duration::from_millis(ms);
-    let age = SystemTime::now().duration_since(at).unwrap_or_default();
+    let age = system_time().duration_since(at).unwrap_or_default();
     age_in_words(age.as_secs())
 }
 

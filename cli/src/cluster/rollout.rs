@@ -1,14 +1,14 @@
 //! `darner rollout`: whether an image has reached all nodes. Exit status 1 if it has not.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery};
 use darner_service::backoff::Pauses;
 use darner_service::values::show_duration;
 use reqwest::Method;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cells::{milliseconds, printable};
 use super::client::ClientError;

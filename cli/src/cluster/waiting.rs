@@ -2,11 +2,12 @@
 
 use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use darner_api::jobs::{ItemState, JobItem, JobPhase, ShownJob};
 use indicatif::{ProgressBar, ProgressStyle};
+use tokio::time::Instant;
 
 use super::client::ClientError;
 use super::collection::ApiSession;

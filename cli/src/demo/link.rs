@@ -105,7 +105,9 @@ async fn pass(mut peer: TcpStream, node: SocketAddr, limiter: &DemoRateLimiter) 
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
+
+    use tokio::time::Instant;
 
     use super::*;
 

@@ -3,12 +3,13 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_service::listener::try_bind;
 use darner_setup::Finding;
+use tokio::time::Instant;
 
 /// With less of the disk free, runtimes have trouble of their own before long.
 const LOW_FREE_RATIO: f64 = 0.10;

@@ -109,7 +109,7 @@ fn headers_are_parsed() {
 #[tokio::test]
 async fn a_server_that_never_responded_is_not_retried() {
     let fixture = GetFixture::new();
-    let started_at = std::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     let error = fixture.get(&fixture.closed_url(), &[]).await.unwrap_err();
     assert!(matches!(error, GetError::Unreachable { .. }), "{error}");
     // Using all retries would take longer.

@@ -3,7 +3,7 @@
 
 use std::io::Write as _;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use darner_api::members::JoinTokenInfo;
@@ -110,7 +110,9 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
             output,
         } => {
             let create = async |authority: Authority, settings: &Settings| {
-                let end = UNIX_EPOCH.elapsed()?.saturating_add(expires).as_secs();
+                let end = darner_service::clock::unix_time()
+                    .saturating_add(expires)
+                    .as_secs();
                 let token = authority.create_token_until(role.into(), Some(uses), end, AUDIT_ACTOR);
                 let token = token.await?.reveal();
                 let address = JoinAddress::new(&settings.manager, settings.manager.listen);

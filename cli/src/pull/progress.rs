@@ -1,10 +1,9 @@
 //! The events of a pull, and what the user sees of them.
 
-use std::time::Instant;
-
 use darner_proto::digest::Digest;
 use darner_proto::oci::ImageName;
 use indicatif::BinaryBytes;
+use tokio::time::Instant;
 
 use super::manifests::PullBlob;
 use super::{PullError, Pulled};

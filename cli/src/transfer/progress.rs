@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::io::{self, IsTerminal as _};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::TransferEvent;
 use crate::run::say;

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::Instant;
 
 /// Longer than any step takes on a busy machine.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);

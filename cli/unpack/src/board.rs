@@ -12,9 +12,10 @@
 mod tests;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::digest::Digest;
+use tokio::time::Instant;
 
 /// Bounds threads and memory where containerd's slots do not.
 pub const MAX_PLACES: usize = 8;

@@ -12,7 +12,7 @@ use std::collections::HashSet;
 use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use darner_proto::digest::Digest;
@@ -20,7 +20,7 @@ use darner_service::fast_unpack::{MAX_DURATION, UnpackEvent, UnpackObstacle};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use darner_e2e::darner::{self, TestSettings};
 use darner_e2e::machine;
 use darner_e2e::registry::distribution::{Pusher, RegistryAccess};
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::report::Figure;
 use crate::servers::processor_time;

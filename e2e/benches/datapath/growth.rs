@@ -1,9 +1,10 @@
 //! How CPU cost grows with blob size and client count, and whether many concurrent clients are served fairly.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::Instant;
 
 use crate::load::{self, Load, Target};
 use crate::plot::Series;

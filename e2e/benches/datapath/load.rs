@@ -3,11 +3,12 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use darner_proto::geometry::Geometry;
 use darner_proto::peer::{CHILD, FIRST_PIECE};
+use tokio::time::Instant;
 
 use crate::content::Blob;
 use crate::processors::Processors;

@@ -4,10 +4,11 @@
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_proto::digest::Digest;
+use tokio::time::Instant;
 
 use crate::content::Blob;
 use crate::load::{self, Target};

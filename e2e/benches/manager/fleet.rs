@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::darner::{Darner, TestSettings};
@@ -15,6 +15,7 @@ use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Nodes that join at once: more would overflow the handshake queue.
 const CONCURRENT_JOINS: usize = 32;

@@ -11,13 +11,14 @@
 
 mod fleet;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::scene::{self, Scene};
 use darner_proto::id::Role;
 use darner_service::identity::token::JoinToken;
+use tokio::time::Instant;
 
 use fleet::Fleet;
 

@@ -10,10 +10,11 @@
 mod fleet;
 mod scheduler;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use darner_e2e::scene;
+use tokio::time::Instant;
 
 use fleet::{Fleet, Latencies};
 use scheduler::Scheduler;

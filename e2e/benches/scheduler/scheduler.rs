@@ -60,7 +60,7 @@ impl Scheduler {
 
     /// Waits until a gauge is at least `min`.
     pub(crate) async fn wait_for(&self, gauge: &str, min: usize) -> Result<()> {
-        let started = std::time::Instant::now();
+        let started = tokio::time::Instant::now();
         loop {
             let now = self.process.metrics().await?.sum(gauge, "");
             if now >= min as f64 {

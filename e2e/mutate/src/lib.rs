@@ -7,6 +7,7 @@
 //! Each test names its corpus, a directory in `e2e/fuzz/corpus`, so the test can be renamed or moved. `e2e/fuzz/run` finds the
 //! tests by these names in the sources, and runs them under libFuzzer.
 
+#![expect(clippy::disallowed_methods, reason = "a fuzzing run ends in real time")]
 #![allow(unexpected_cfgs, reason = "only e2e/fuzz/run sets `fuzzing`")]
 
 mod corpus;

@@ -6,10 +6,11 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
+use darner_service::clock::system_time;
 
 use crate::data::noise::noise;
 use crate::machine;
@@ -91,7 +92,7 @@ impl Web {
         let bytes = noise(seed, usize::try_from(size)?);
         let mut file = File::create(&new)?;
         file.write_all(&bytes)?;
-        file.set_modified(SystemTime::now() - Duration::from_secs(age))?;
+        file.set_modified(system_time() - Duration::from_secs(age))?;
         std::fs::rename(&new, &target)?;
         Ok(Digest::sha256(&bytes))
     }
@@ -106,7 +107,7 @@ impl Web {
         std::fs::write(&target, content)?;
         let file = File::options().write(true).open(&target)?;
         // Recent modification times are not used as validators.
-        Ok(file.set_modified(SystemTime::now() - Duration::from_secs(100))?)
+        Ok(file.set_modified(system_time() - Duration::from_secs(100))?)
     }
 
     /// The path of a file on the disk.

@@ -1,7 +1,7 @@
 //! Queries the members of a cluster without servers for live members and for the holders of a blob.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use darner_proto::wire;
 use futures_util::future::try_join_all;
 use http::{Request, header};
 use prost::Message as _;
+use tokio::time::Instant;
 
 use crate::darner::Darner;
 use crate::peers::simulated_node::SimulatedNode;

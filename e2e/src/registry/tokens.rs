@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow};
 use aws_lc_rs::rand::SystemRandom;
@@ -14,6 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Json, Router};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use darner_service::clock::now_seconds;
 use http::{HeaderMap, StatusCode, header};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -155,7 +155,7 @@ impl TokenServerState {
         let granted: Vec<Value> = scopes
             .filter_map(|scope| self.granted(authenticated, scope))
             .collect();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+        let now = now_seconds();
         let head = json!({
             "typ": "JWT",
             "alg": "ES256",

@@ -1,7 +1,7 @@
 //! The first page. Its first screen has the health, four figures, the problems and the rollout; the chart and the latest pulls follow.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
@@ -15,6 +15,7 @@ use darner_api::pulls::waits::PodWaits;
 use darner_api::tasks::{TaskList, TaskQuery};
 use maud::{Markup, html};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
 use super::picture::chart::{ChartQuery, ChartSteps, chart, spans};

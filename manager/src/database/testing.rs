@@ -194,7 +194,7 @@ impl TestPostgresServer {
             let probe = server.command("pg_isready").arg("-q").status();
             probe.is_ok_and(|status| status.success())
         };
-        let started_at = std::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         while !is_ready() {
             assert!(
                 started_at.elapsed().as_secs() < 60,

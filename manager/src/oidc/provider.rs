@@ -2,7 +2,7 @@
 //! keys, a token for a code (RFC 6749, with RFC 7636), and further claims of a user (UserInfo). Redirects are not followed, and the size
 //! of responses is limited.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_service::secret::Secret;
 use jsonwebtoken::jwk::JwkSet;
@@ -12,6 +12,7 @@ use reqwest::{Client, RequestBuilder, redirect};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::Instant;
 use url::Url;
 
 /// Timeout of a request: a user is waiting for the page.

@@ -5,7 +5,7 @@
 //!
 //! A failure is remembered for a minute. A success ends it early, and after an outage so does any response.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_resolve::names::digest_of;
@@ -13,6 +13,7 @@ use darner_mirror_upstream::{Upstream, UpstreamRefusal};
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use http::StatusCode;
+use tokio::time::Instant;
 
 use crate::ResolveError;
 

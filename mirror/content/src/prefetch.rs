@@ -9,7 +9,7 @@
 //! them have are prefetched. Each layer is resolved as the requesting client, so the registry decides about private ones.
 
 use std::collections::{HashSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_download::ClientKind;
@@ -23,6 +23,7 @@ use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::ready;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::{Caller, CallerKind, ContentService, Descriptor};
 
@@ -239,7 +240,7 @@ impl ImagePrefetch {
 
     async fn resolve(&self, (digest, size): Layer) -> Option<Descriptor> {
         let caller = Caller {
-            budget: RequestBudget::until((Instant::now() + MANIFEST_LIFETIME).into()),
+            budget: RequestBudget::until(Instant::now() + MANIFEST_LIFETIME),
             ..self.caller.clone()
         };
         let target = ResolveTarget::Blob(digest);

@@ -1,9 +1,10 @@
 //! Deduplicates the hints that a download gets from children. Each availability stream gives one when it opens, sends a
 //! frame or closes; passed on unfiltered, they are up to a third of a download's events.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_exchange::download::DownloadEvent;
+use tokio::time::Instant;
 
 /// Streams repeat their demand every second, and a download remembers it for two.
 const RENEW_WANTED_AFTER: Duration = Duration::from_millis(250);

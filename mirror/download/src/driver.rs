@@ -5,7 +5,7 @@ mod in_window;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_exchange::download::{
     DownloadAction, DownloadActivity, DownloadEvent, DownloadState, LaterRequests, Leeway,
@@ -24,6 +24,7 @@ use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage
 use darner_service::beat;
 use darner_service::traces::{self, TraceParent, TraceSpan};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::{DownloadContext, repositories};

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
 
 use darner_mirror_exchange::parallelism::{ReadParallelism, ReadWidth};
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::TaskId;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use url::Url;
 
 /// The hosts for which a result is kept.

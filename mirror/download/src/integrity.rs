@@ -10,13 +10,13 @@ mod unchecked;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
 
 use darner_mirror_store::{FileSpan, MAX_SPAN, StoreError, StoredContent};
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_map::PieceHash;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::{ClientKind, Downloads};
 use piece_maps::PieceMapRebuilds;

@@ -41,7 +41,6 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use darner_mirror_exchange::download::DownloadEvent;
 use darner_mirror_limits::bandwidth::{Bandwidth, BandwidthLimit, SharedPriority};
@@ -64,6 +63,7 @@ use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OnceCell, mpsc};
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use buffers::Buffers;

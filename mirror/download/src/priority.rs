@@ -7,12 +7,13 @@
 //! An urgent range stops it until two seconds later. Other responses stop only the work on content above 4 MiB.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_exchange::SMALL_CONTENT;
 use darner_mirror_exchange::download::Leeway;
 use darner_proto::peer::Priority;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 /// A download renews its need at every tick. This bridges the ticks, and the gap between two layers of a pull.

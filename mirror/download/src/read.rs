@@ -7,7 +7,7 @@ mod piece;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::{BlobServer, DownloadEvent, PlainReadOrders};
@@ -31,6 +31,7 @@ use darner_service::traces::TraceSpan;
 use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::DownloadFailure;
 use crate::context::DownloadContext;

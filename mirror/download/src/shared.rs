@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
-use std::time::Instant;
 
 use darner_mirror_exchange::download::SourceFailure;
 use darner_mirror_resolve::served_from::ServedFrom;
@@ -19,6 +18,7 @@ use darner_proto::peer::{Availability, ReaderReport};
 use darner_proto::piece_set::PieceSet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::provenance::Provenance;
 use crate::throttle::DownloadThrottle;

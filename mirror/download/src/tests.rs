@@ -167,6 +167,6 @@ async fn a_download_that_ends_before_its_client_reads_is_no_cache_hit() {
     shared.note_source(0..1, ServedFrom::Upstream);
     store.put(&digest, "x".into()).await.unwrap();
     shared.change(|view| view.phase = SharedDownloadPhase::Stored(store.get(&digest).unwrap()));
-    let source = follower.first_source(0..1, Instant::now().into()).await;
+    let source = follower.first_source(0..1, Instant::now()).await;
     assert_eq!(source.unwrap(), ServedFrom::Upstream);
 }

@@ -7,12 +7,13 @@ mod clock;
 
 use std::pin::pin;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_exchange::download::DownloadActivity;
 use darner_proto::peer::Availability;
 use darner_proto::pulls::WaitCause;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use clock::DownloadClock;
 pub use clock::{Bottleneck, NamedWaits};

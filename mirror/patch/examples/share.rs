@@ -1,5 +1,7 @@
 //! Prints what a patch between two gzip files takes: `share BASE TARGET`. `e2e/benches/histories` calls it.
 
+#![expect(clippy::disallowed_methods, reason = "it measures real time")]
+
 use std::error::Error;
 use std::time::Instant;
 

@@ -58,7 +58,7 @@ pub(crate) fn paced<Part: UploadPart>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use darner_mirror_store::{ContentStore, StoreOptions};
 
@@ -66,6 +66,7 @@ mod tests {
     use bytes::Bytes;
     use darner_proto::digest::Digest;
     use darner_service::metrics::MetricsRegistry;
+    use tokio::time::Instant;
 
     #[tokio::test]
     async fn limit_splits_and_delays_spans_without_losing_bytes() {

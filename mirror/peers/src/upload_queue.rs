@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_exchange::uploads::{Holding, UploadAction, UploadChildId, UploadEvent, Uploads};
 use darner_proto::id::TaskId;
@@ -13,6 +13,7 @@ use darner_proto::piece_set::PieceSet;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 /// The timer runs at least this often.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);

@@ -8,6 +8,7 @@ use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use darner_mirror_http::ClientAddress;
 use darner_proto::name::RegistryName;
+use darner_service::clock::system_time;
 use parking_lot::Mutex;
 
 /// One more replaces the registry whose last request is the oldest.
@@ -28,7 +29,7 @@ impl RuntimeRequests {
             .and_then(|address| address.0)
             .is_some_and(|address| address.to_canonical().is_loopback());
         if is_local && RUNTIMES.iter().any(|name| agent.starts_with(name)) {
-            self.insert(registry.cloned(), SystemTime::now());
+            self.insert(registry.cloned(), system_time());
         }
     }
 

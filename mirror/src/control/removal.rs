@@ -12,6 +12,7 @@ use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_store::{ContentStore, RecordsToRemove, RepositoryRecords, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::removal::Removal;
+use darner_service::clock::system_time;
 use darner_service::directory::orders::Orders;
 use darner_service::shutdown::ProcessShutdown;
 
@@ -71,7 +72,7 @@ impl Remover {
 
     /// Returns `false` if the removal must be retried.
     async fn apply_removal(&self, removal: Removal) -> bool {
-        let before = SystemTime::now().checked_sub(removal.age);
+        let before = system_time().checked_sub(removal.age);
         let Some(before) = before else {
             return true;
         };

@@ -150,10 +150,12 @@ async fn describe(State(front): State<Arc<DiagnosisFront>>) -> Json<MirrorDescri
     let description = MirrorDescription {
         settings: front.settings.clone(),
         registries: front.upstreams.describe(),
-        runtime_idle_seconds: front
-            .runtime_requests
-            .last()
-            .map(|time| time.elapsed().unwrap_or_default().as_secs()),
+        runtime_idle_seconds: front.runtime_requests.last().map(|time| {
+            system_time()
+                .duration_since(time)
+                .unwrap_or_default()
+                .as_secs()
+        }),
         relay: front.relay.as_ref().map(|it| it.address().to_owned()),
     };
     Json(description)

@@ -107,9 +107,9 @@ impl RuntimeInventory {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
 
     use serde_json::json;
+    use tokio::time::Instant;
 
     use super::super::RuntimeFileState;
     use super::*;

@@ -1,6 +1,8 @@
 //! Judges by the runtime's files whether it keeps layers after it has unpacked them. Pure.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::{RuntimeFile, SETTLED_AFTER};
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
 use darner_mock::MockResponse;
 use darner_proto::digest::Digest;
@@ -10,6 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::private::{ALICE, BOB};
 use super::*;

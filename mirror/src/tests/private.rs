@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use darner_service::clock::system_time;
 use reqwest::Method;
 
 use super::*;
@@ -200,7 +201,7 @@ async fn missing_content_revokes_no_grant() {
 
 /// A token with an expiry time.
 fn token(seconds_from_now: i64) -> String {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let now = system_time().duration_since(std::time::UNIX_EPOCH);
     let ends = now
         .unwrap()
         .as_secs()

@@ -4,10 +4,10 @@
 //! other nodes keep it.
 
 use std::collections::HashMap;
-use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_proto::imports::holders::{BlobKey, UPLOAD_LEASE, UploadId};
+use tokio::time::Instant;
 
 use super::ledger::Ledger;
 use super::reserve::RoomDemand;

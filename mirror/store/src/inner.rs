@@ -9,12 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::broadcast;
+use tokio::time::Instant;
 
 use super::capacity::{SpaceReservation, StoreCapacity};
 use super::check::CorruptionChecks;

@@ -358,6 +358,7 @@ fn recognise(root: &Path) -> Result<FormatFile, StoreError> {
     Ok(FormatFile::Unwritten)
 }
 
+#[expect(clippy::disallowed_methods, reason = "the thread sleeps in real time")]
 fn lock(root: &Path) -> Result<File, StoreError> {
     let path = root.join(LOCK);
     let failed = |error: io::Error| StoreError::io("lock", &path, error);

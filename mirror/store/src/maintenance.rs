@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::digest::Digest;
+use tokio::time::Instant;
 
 use super::StoreInner;
 use super::error::StoreError;

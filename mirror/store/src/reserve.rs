@@ -6,7 +6,9 @@
 //! Imported images may have no other source, so they stay longer. The node copies them to other nodes when free space is 2
 //! points below the reserve, and evicts them at 4.5 points below. Both marks are at least half of the reserve.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::disk::DiskSpace;
 

@@ -7,9 +7,10 @@
 //! monotonic clock agrees.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::digest::Digest;
+use tokio::time::Instant;
 
 use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::now_ms;

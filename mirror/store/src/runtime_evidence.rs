@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::piece_map::PieceMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Each scan takes or drops them, so there are few. Further ones are offered only after a restart.
 const MAX_EXPECTED: usize = 4096;

@@ -11,12 +11,13 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::hash_states::DigestChain;
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use tokio::time::Instant;
 
 use super::disk::CHUNK;
 use super::encoding::ScrubPass;

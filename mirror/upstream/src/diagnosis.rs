@@ -4,10 +4,11 @@
 //! it tries the credentials anew, and a failed check of a registry that no pull needs does not degrade the node.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
 use darner_proto::oci::ImageName;
+use darner_service::clock::system_time;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::telemetry::with_causes;
 use http::Method;
@@ -191,6 +192,6 @@ impl Upstream {
 
 fn skew(response: &Response) -> Option<Duration> {
     let reported = httpdate::parse_http_date(response.headers().get(DATE)?.to_str().ok()?).ok()?;
-    let ahead = SystemTime::now().duration_since(reported);
+    let ahead = system_time().duration_since(reported);
     Some(ahead.unwrap_or_else(|behind| behind.duration()))
 }

@@ -12,9 +12,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use darner_proto::timeouts::{HANGING_REGISTRY, SLOW_REGISTRY};
+use darner_service::clock::system_time;
 use http::HeaderMap;
 use http::header::{DATE, RETRY_AFTER};
 use parking_lot::Mutex;
@@ -185,7 +186,7 @@ pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     }
     let date = |name| httpdate::parse_http_date(text(name)?).ok();
     date(RETRY_AFTER)?
-        .duration_since(date(DATE).unwrap_or_else(SystemTime::now))
+        .duration_since(date(DATE).unwrap_or_else(system_time))
         .ok()
 }
 

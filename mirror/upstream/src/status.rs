@@ -1,8 +1,9 @@
 //! All that callers can learn of a registry's recent failures. It may shorten a wait, and never stands in for an answer.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::name::RepositoryName;
+use tokio::time::Instant;
 
 use crate::Upstream;
 
@@ -56,7 +57,7 @@ impl Upstream {
         let (reach, responded_at) = (hosts.reach(), hosts.responded_at());
         RegistryStatus {
             reach,
-            responded_at: responded_at.map(tokio::time::Instant::into_std),
+            responded_at,
             is_silent: reach != RegistryReach::Open || failures.is_silent(&repository),
             limited_for: failures.limited_for(&repository),
             missing_host: hosts.missing(),

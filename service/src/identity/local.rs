@@ -33,6 +33,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::read_ahead::ReadAhead;
 use super::{PeerStream, Protocol, tls};
+use crate::clock::system_time;
 use crate::replace::replace;
 
 /// The directory for key and certificate, in the data directory.
@@ -109,7 +110,7 @@ impl LocalTlsServer {
     /// # Errors
     /// The existing authority cannot be read, or is for other addresses. It is not overwritten.
     pub fn open(directory: &Path, listen: IpAddr) -> Result<Self, LocalError> {
-        let (addresses, now) = (addresses(listen), SystemTime::now());
+        let (addresses, now) = (addresses(listen), system_time());
         let issuer = match stored(directory, &addresses, now)? {
             StoredAuthority::Whole(issuer, text) => {
                 publish(directory, &text)?;
@@ -141,7 +142,7 @@ impl LocalTlsServer {
     /// # Errors
     /// The existing authority cannot be used.
     pub fn check(directory: &Path, listen: IpAddr) -> Result<(), LocalError> {
-        stored(directory, &addresses(listen), SystemTime::now()).map(drop)
+        stored(directory, &addresses(listen), system_time()).map(drop)
     }
 
     /// Does the TLS handshake with a client, which is not authenticated.
@@ -149,7 +150,7 @@ impl LocalTlsServer {
     /// # Errors
     /// The handshake fails or times out.
     pub async fn accept(&self, tcp: TcpStream) -> io::Result<PeerStream> {
-        let config = self.config(SystemTime::now()).map_err(io::Error::other)?;
+        let config = self.config(system_time()).map_err(io::Error::other)?;
         let handshake = TlsAcceptor::from(config).accept(ReadAhead::new(tcp));
         let tls = timeout(timeouts::HANDSHAKE, handshake).await;
         let tls = tls.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;

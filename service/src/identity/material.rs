@@ -13,6 +13,7 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
 use super::peer::{Peer, PeerNameError};
+use crate::clock::unix_time;
 use crate::pem::{self, PemError};
 use crate::text_file::TextFileError;
 
@@ -103,7 +104,14 @@ impl KeyMaterial {
             Some(split) => split,
             None => return Ok(()),
         };
-        verify(first, rest, roots, provider, UnixTime::now()).map_err(MaterialError::Untrusted)?;
+        verify(
+            first,
+            rest,
+            roots,
+            provider,
+            UnixTime::since_unix_epoch(unix_time()),
+        )
+        .map_err(MaterialError::Untrusted)?;
         // It has to be valid for TLS clients too.
         rustls::server::WebPkiClientVerifier::builder_with_provider(
             Arc::new(roots.clone()),
@@ -111,7 +119,7 @@ impl KeyMaterial {
         )
         .build()
         .map_err(|error| MaterialError::Untrusted(rustls::Error::General(error.to_string())))?
-        .verify_client_cert(first, rest, UnixTime::now())
+        .verify_client_cert(first, rest, UnixTime::since_unix_epoch(unix_time()))
         .map_err(MaterialError::Untrusted)?;
         Ok(())
     }

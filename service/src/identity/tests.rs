@@ -1,7 +1,6 @@
 //! Connections between processes with certificates of a test authority.
 
 use std::fs;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use darner_proto::id::Role;
@@ -16,6 +15,7 @@ use tower::Service as _;
 
 use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
 use super::*;
+use crate::clock::system_time;
 use crate::config::StartFault;
 use crate::settings::IdentityFiles;
 
@@ -68,7 +68,7 @@ impl Authority {
 
     fn signs(&self, key: &impl rcgen::PublicKeyData, spec: &CertificateSpec<'_>) -> Bytes {
         let at = |seconds: i64| {
-            let now = SystemTime::now();
+            let now = system_time();
             let span = Duration::from_secs(seconds.unsigned_abs());
             let then = if seconds < 0 { now - span } else { now + span };
             then.into()

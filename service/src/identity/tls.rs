@@ -9,11 +9,13 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::time_provider::TimeProvider;
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
 };
 
 use super::material::{self, MaterialError};
+use crate::clock::unix_time;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
@@ -41,6 +43,16 @@ pub enum AcceptedCallers {
     Known,
     /// Clients without a certificate too, so that they can join.
     Joining,
+}
+
+/// Members check certificates by the clock that dates them.
+#[derive(Debug)]
+struct WallClock;
+
+impl TimeProvider for WallClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(unix_time()))
+    }
 }
 
 /// Prefers AES-128-GCM if the processor has AES instructions, and ChaCha20 otherwise.
@@ -87,7 +99,7 @@ pub(super) fn server(
         MaterialError::Authorities(Error::General(error.to_string()))
     };
     let verifier = verifier.build().map_err(|error| unusable(&error))?;
-    let mut config = ServerConfig::builder_with_provider(provider.clone())
+    let mut config = ServerConfig::builder_with_details(provider.clone(), Arc::new(WallClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(MaterialError::Key)?
         .with_client_cert_verifier(verifier)
@@ -148,11 +160,13 @@ fn client_builder(
     verifier: Arc<AnyNameVerifier>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, MaterialError> {
-    Ok(ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(MaterialError::Key)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier))
+    Ok(
+        ClientConfig::builder_with_details(provider.clone(), Arc::new(WallClock))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(MaterialError::Key)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier),
+    )
 }
 
 fn finished(mut config: ClientConfig, protocol: Protocol) -> Arc<ClientConfig> {

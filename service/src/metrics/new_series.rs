@@ -7,7 +7,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// After so long without a scrape, new series keep their values, or old traffic would look like a burst.
 const MAX_GAP: Duration = Duration::from_secs(10 * 60);

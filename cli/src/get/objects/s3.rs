@@ -6,6 +6,7 @@ mod profile;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use darner_service::clock::system_time;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::signer::Signer as _;
@@ -142,15 +143,12 @@ impl S3Bucket {
     }
 
     async fn renew_keys(&mut self) -> object_store::Result<()> {
-        let Some((source, due)) = self
-            .keys
-            .as_mut()
-            .filter(|(_, due)| *due <= SystemTime::now())
+        let Some((source, due)) = self.keys.as_mut().filter(|(_, due)| *due <= system_time())
         else {
             return Ok(());
         };
         let keys = source.fetch().await.map_err(problem)?;
-        *due = keys.renewal(SystemTime::now());
+        *due = keys.renewal(system_time());
         let keys = Arc::new(StaticCredentialProvider::new(keys.into_credential()));
         self.rebuild(self.builder.clone().with_credentials(keys))
     }

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use darner_mirror_registry::RuntimeRequests;
 use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
+use darner_service::clock::system_time;
 use darner_service::health::ProcessHealth;
 use darner_service::kubernetes::NodeStatus;
 use darner_service::settings::Settings;
@@ -54,7 +55,7 @@ impl PodWatch {
         let evidence: Arc<Mutex<NodeEvidence>> = Arc::default();
         let (known, seen) = (evidence.clone(), requests.clone());
         health.add_check("runtime", move || {
-            match known.lock().runtime(&seen, SystemTime::now()) {
+            match known.lock().runtime(&seen, system_time()) {
                 RuntimeVerdict::Unchecked => Some("has not been checked yet".to_owned()),
                 RuntimeVerdict::Used => None,
                 RuntimeVerdict::Bypassed(found) => Some(found),
@@ -71,7 +72,7 @@ impl PodWatch {
             name: name.unwrap_or_else(|| settings.node.id.to_string()),
             status: NodeStatus::default(),
             has_api_failed: false,
-            images: NewImages::new(SystemTime::now()),
+            images: NewImages::new(system_time()),
             requests,
             evidence,
         }
@@ -87,7 +88,7 @@ impl PodWatch {
             }
             let host = self.host.as_ref();
             let guess = host.and_then(|host| why_node_bypasses(host, &self.status, &self.mirror));
-            let now = SystemTime::now();
+            let now = system_time();
             self.evidence.lock().set_guess(guess, now);
             let (runtime, interval) = match self.evidence.lock().runtime(&self.requests, now) {
                 RuntimeVerdict::Unchecked => (logged_runtime.clone(), FIRST_CHECK_INTERVAL),
@@ -128,7 +129,7 @@ impl PodWatch {
             file.metadata().ok()?.modified().ok()
         };
         let listed = &self.status.images;
-        let pulls = self.images.update(listed, SystemTime::now(), stored_at);
+        let pulls = self.images.update(listed, system_time(), stored_at);
         let unserved = unserved(&self.mirror, &listed.concat()).await;
         let mut evidence = self.evidence.lock();
         (evidence.pulls, evidence.unserved) = (pulls, unserved);

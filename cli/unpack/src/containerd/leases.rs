@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use darner_proto::digest::Digest;
+use darner_service::clock::system_time;
 use tonic::Code;
 
 use super::messages::{
@@ -27,7 +28,7 @@ const MAX_PULLS: usize = 64;
 impl ContainerdClient {
     /// Returns a client that works under a new lease.
     pub(crate) async fn create_lease(&self, id: String, lifetime: Duration) -> Result<Self> {
-        let end = humantime::format_rfc3339_seconds(SystemTime::now() + lifetime);
+        let end = humantime::format_rfc3339_seconds(system_time() + lifetime);
         let labels = Labels::from([(EXPIRY.to_owned(), end.to_string())]);
         let client = self.with_lease(&id)?;
         () = self

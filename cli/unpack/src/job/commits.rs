@@ -11,12 +11,12 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use darner_service::fast_unpack::UnpackObstacle;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{ImageJob, POLL_INTERVAL};
 use crate::containerd::{ActiveSnapshot, ContainerdClient, Labels, OpenedIngest};

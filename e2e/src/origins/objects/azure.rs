@@ -1,12 +1,13 @@
 //! Azure's blob storage. The account's key signs URLs, and the headers of requests for lists.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use darner_service::clock::system_time;
 use serde_json::json;
 
 use super::{BUCKET, CHANGED, CloudStorage, StorageRequest, StorageUser, is_between};
@@ -64,7 +65,7 @@ impl CloudStorage for Azure {
     fn is_signed(&self, request: &StorageRequest) -> bool {
         let parameter = |name| request.query_parameter(name);
         let may_read_blob = parameter("sr") == resource(request).0 && parameter("sp").contains('r');
-        let now = SystemTime::now() - CLOCK_SKEW;
+        let now = system_time() - CLOCK_SKEW;
         let is_valid = may_read_blob
             && is_between(now, parameter("st"), parameter("se"))
             && (parameter("skoid").is_empty()

@@ -1,7 +1,8 @@
 //! Version 4 of Amazon's signatures in a query, which Google uses too, with other names.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use darner_service::clock::system_time;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
@@ -86,7 +87,7 @@ fn is_unexpired(date: &str, seconds: u64) -> Option<bool> {
     );
     let to = humantime::parse_rfc3339(&from).ok()? + Duration::from_secs(seconds);
     Some(is_between(
-        SystemTime::now(),
+        system_time(),
         &from,
         &humantime::format_rfc3339(to).to_string(),
     ))

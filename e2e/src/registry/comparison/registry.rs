@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use base64::Engine as _;
@@ -16,6 +16,7 @@ use http::Method;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::net::TcpListener;
+use tokio::time::Instant;
 
 use super::image::{MANIFEST_TYPE, SimulatedImage, is_layer};
 use super::state::{AuthScheme, ContentRequest, RegistryOutage, RegistryState, Requester, Wanted};

@@ -2,13 +2,13 @@
 //! after an error to the next host. Its retries are those of containerd 1.6 and 1.7 (`remotes/docker`).
 
 use std::fmt;
-use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use http::{Method, header};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::registry::{SENDER, SimulatedRegistry, basic, is_outage};
 use super::state::{ContentRequest, Wanted};

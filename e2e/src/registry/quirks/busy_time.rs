@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 

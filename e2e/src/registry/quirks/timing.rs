@@ -2,11 +2,12 @@
 //!
 //! [`PullTimes`] bounds the wall time, with a margin for a busy machine. [`RecordedWaits`] finds the waits that fit into that margin.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_proto::pulls::PullRecord;
 use darner_service::clock::now_ms;
+use tokio::time::Instant;
 
 use super::busy_time::with_busy_time;
 use crate::darner::Darner;

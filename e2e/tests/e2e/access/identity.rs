@@ -1,6 +1,6 @@
 //! Certificates in a cluster of separate processes: admission, rejection, and rotation of authorities and certificates.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -21,7 +21,9 @@ use darner_e2e::scene;
 use darner_e2e::wait;
 use darner_e2e::wait::check_time;
 use darner_proto::id::Role;
+use darner_service::clock::now_seconds;
 use rustix::process::Signal;
+use tokio::time::Instant;
 use tonic::Code;
 
 const SHAPE: ClusterShape = seeds(1).mirrors(2);
@@ -197,8 +199,8 @@ fn joining_under_the_name_of_a_live_member_is_refused() {
         let upstream = TestUpstream::start(scene).await?;
         let mut cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         // Only a token newer than a member can take over its name; times are in whole seconds.
-        let joined = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-        while SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() == joined {
+        let joined = now_seconds();
+        while now_seconds() == joined {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let joining = TestMember::join(scene, &cluster.manager, Role::Mirror, "mirror-1");

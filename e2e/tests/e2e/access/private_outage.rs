@@ -1,7 +1,7 @@
 //! Private content while its registry is down: a recent grant lasts an hour, and other clients cannot even learn
 //! whether the content is cached.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::{SOURCE, TestClient};
@@ -20,6 +20,7 @@ use darner_e2e::wait::check_time;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
 use http::Method;
+use tokio::time::Instant;
 
 const ALICE: &str = "canary-of-alice-5ecre7";
 const BOB: &str = "canary-of-bob-5ecre7";

@@ -5,7 +5,6 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
-use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
@@ -20,6 +19,7 @@ use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
 use reqwest::StatusCode;
+use tokio::time::Instant;
 
 const MIB: u64 = 1 << 20;
 /// Large enough for several reads from the server, and for pieces above the smallest length.

@@ -1,6 +1,6 @@
 //! Members of a cluster without servers lie, claim the table and flood; honest members are unaffected.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use darner_service::gossip::members::rank;
 use http::{Request, header};
 use prost::Message as _;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// The time limit for a pull despite a lying member: mirrors soon back off from a peer that sends nothing.
 const PULL_LIMIT: Duration = Duration::from_secs(30);

@@ -1,6 +1,6 @@
 //! Peers that lie: no wrong byte reaches a client, and the pull succeeds.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
 use darner_e2e::clients::http::TestClient;
@@ -9,6 +9,7 @@ use darner_e2e::peers::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene;
 use darner_e2e::wait::check_time;
+use tokio::time::Instant;
 
 /// The time limit for a pull despite a lying peer: a late piece is requested from another peer after two seconds, and
 /// the mirror soon backs off from the liar.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -19,6 +19,7 @@ use darner_e2e::wait::check_time;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use serde_json::Value;
+use tokio::time::Instant;
 
 /// The bytes in a node's store, in complete and partial blobs. Preallocated space does not count.
 fn on_disk(scene: &Scene, node: &str) -> Result<u64> {

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -12,6 +12,7 @@ use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use darner_e2e::{machine, process, scene, wait};
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 #[test]
 #[ignore = "./test extended: needs promtool"]

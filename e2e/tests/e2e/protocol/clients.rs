@@ -29,7 +29,7 @@ mod table;
 mod unpacking;
 mod versions;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -40,6 +40,7 @@ use darner_e2e::data::image::TestImages;
 use darner_e2e::machine;
 use darner_e2e::scene;
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 use cases::{ALL_UP, HANGING, MIRROR_DOWN, TOKEN, UPSTREAM_DOWN};
 use fixture::ClientsFixture;

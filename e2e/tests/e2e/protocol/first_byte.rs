@@ -1,7 +1,7 @@
 //! A slow registry: clients of the reading node get bytes as they arrive, before a piece is complete. Clients of other
 //! nodes get headers meanwhile.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use darner_e2e::clients::http::{SOURCE, TestClient};
@@ -17,6 +17,7 @@ use darner_proto::geometry::MIN_PIECE_LENGTH;
 use futures_util::future::try_join_all;
 use http::Method;
 use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
 
 /// A piece takes eight seconds at this rate.
 const RATE: u64 = MIN_PIECE_LENGTH / 8;

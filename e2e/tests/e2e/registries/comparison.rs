@@ -24,7 +24,7 @@ mod judge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_e2e::darner::Darner;
@@ -37,6 +37,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::{machine, wait};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Method;
+use tokio::time::Instant;
 
 use exceptions::{ExceptionCounts, RuleException};
 use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STABLE};

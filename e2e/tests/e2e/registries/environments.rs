@@ -5,7 +5,7 @@
 //! - What is refused directly is refused with Darner, and an error still names its cause.
 //! - Each layer leaves the registry once. Only where mirrors cannot help may `darner status` say why not.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use darner_e2e::clients::containerd::ContainerdLogin;
@@ -23,6 +23,7 @@ use darner_e2e::registry::quirks::RecordedWaits;
 use darner_e2e::wait::{self, check_time};
 use futures_util::future::try_join_all;
 use http::StatusCode;
+use tokio::time::Instant;
 
 /// Many, so that a wait for each layer stands out. Much smaller private layers would not be shared.
 const LAYERS: [usize; 12] = [64 << 10; 12];

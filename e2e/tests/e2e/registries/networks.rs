@@ -1,7 +1,7 @@
 //! The network to the registry: in each of [`NETWORKS`], skopeo gets the same bytes through the mirror as directly, and
 //! not much later. A node also reaches its manager in each of them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -21,6 +21,7 @@ use darner_e2e::registry::quirks::{
 use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{machine, process};
+use tokio::time::Instant;
 
 /// A registry without quirks in a network with one.
 struct NetworkFixture<'a> {

@@ -1,6 +1,6 @@
 //! Upstream is down, refuses all requests or has lost content: every node can pull what any one node holds.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::http::{HttpAnswer, TestClient};
@@ -13,6 +13,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::wait;
 use darner_e2e::wait::check_time;
 use futures_util::future::try_join_all;
+use tokio::time::Instant;
 
 /// Only `mirror-1` holds an image; then `mirror-2` and `mirror-3` pull it.
 async fn pull_from_the_one_holder(

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
@@ -29,6 +29,7 @@ use darner_e2e::{machine, process, wait};
 use darner_proto::id::Role;
 use http::{Method, Request};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use tokio::time::Instant;
 
 /// A mirror replaces its own copy once the runtime's file is half a minute old.
 const SETTLED: Duration = Duration::from_secs(90);

@@ -1,7 +1,7 @@
 //! A deployment without servers: mirrors find each other by gossip and share the table of holders. Also the same
 //! mirrors in a cluster that loses all its schedulers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -15,6 +15,7 @@ use darner_e2e::wait::check_time;
 use darner_e2e::{machine, scene, wait};
 use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
+use tokio::time::Instant;
 
 /// Mirrors must use a restarted scheduler again within this time.
 const HAND_BACK_LIMIT: Duration = Duration::from_secs(10);

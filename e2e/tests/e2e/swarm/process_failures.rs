@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -14,7 +14,7 @@ use darner_e2e::scene;
 use darner_e2e::wait::check_time;
 use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The time limit for a small image of 8 blobs after any failure: a timeout must not repeat for each blob.
 const PULL_LIMIT: Duration = Duration::from_secs(6);

@@ -1,7 +1,7 @@
 //! A scheduler stops returning a vanished host within five seconds.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
@@ -15,6 +15,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
 use rustix::process::Signal;
+use tokio::time::Instant;
 
 /// How long a scheduler may keep returning a vanished host.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(5);

@@ -1,6 +1,6 @@
 //! Mirrors without any server, and the runtime that pulls through them: containerd on each node.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::containerd::Containerd;
@@ -13,6 +13,7 @@ use darner_e2e::peers::test_member::TestMember;
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
 use futures_util::future::try_join_all;
+use tokio::time::Instant;
 
 /// After this time no lookup may return a killed member.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(5);

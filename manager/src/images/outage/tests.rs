@@ -379,7 +379,7 @@ fn a_thousand_nodes_with_five_thousand_images_get_a_verdict() {
         Some("*"),
         images.clone(),
     )])));
-    let began = std::time::Instant::now();
+    let began = tokio::time::Instant::now();
     let forecast = forecast(&question);
     println!("the forecast took {:?}", began.elapsed());
     assert_eq!(

@@ -1,6 +1,6 @@
 //! A benchmark: `cargo test --workspace --lib cost_of_keep_alives -- --ignored --nocapture`.
 
-use std::time::Instant;
+use tokio::time::Instant;
 
 use super::*;
 

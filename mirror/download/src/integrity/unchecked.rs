@@ -12,11 +12,12 @@
 //! This state is in memory, so one more pull can fail if the mirror restarts between two of them.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_store::ChangeTime;
 use darner_proto::digest::Digest;
 use darner_proto::piece_set::PieceSet;
+use tokio::time::Instant;
 
 /// Runtimes wait at least this long before they pull again.
 const MAX_OVERLAP: Duration = Duration::from_secs(1);

@@ -3,13 +3,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_swarm::SwarmKey;
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::name::{RegistryName, Repository};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Offers that are left from failed downloads are searched for after this many new ones.
 const PRUNE_EVERY: usize = 1024;

@@ -18,7 +18,7 @@ mod unpack;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_download::waits::{NamedWaits, micros};
 use darner_mirror_limits::records::{MAX_KEPT, MAX_LOG_LINES};
@@ -35,7 +35,7 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
 use parking_lot::Mutex;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use grouping::{EndedPull, ManifestListing, PullGrouping};
 pub use meter::PreheatedContent;

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_download::observer::{DownloadObserver, ObservedDownload};
 use darner_mirror_download::waits::{DownloadWaits, NamedWaits};
@@ -14,6 +14,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{ByteSource, SourceBytes, bounded_text};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use url::{Position, Url};
 
 use crate::{PullRecorder, micros};

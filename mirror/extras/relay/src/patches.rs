@@ -8,7 +8,7 @@ mod file;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_limits::relay::{
@@ -22,6 +22,7 @@ use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 pub(crate) use file::PatchFile;
 

@@ -7,6 +7,7 @@ use darner_mirror_upstream::UpstreamError;
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::Platform;
 use darner_proto::preheat::OrderOutcome;
+use darner_service::clock::system_time;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
 use httpdate::fmt_http_date;
@@ -123,10 +124,10 @@ impl From<ResolveError> for PreheatError {
     fn from(error: ResolveError) -> Self {
         match error {
             ResolveError::Blocked => Self::Blocked,
-            ResolveError::NotFound => Self::NotFound(SystemTime::now()),
+            ResolveError::NotFound => Self::NotFound(system_time()),
             ResolveError::NotPublic => Self::NotPublic,
             ResolveError::Refused(refusal) if refusal.is_not_found() => {
-                Self::NotFound(SystemTime::now())
+                Self::NotFound(system_time())
             }
             ResolveError::Refused(_) if error.is_about_credentials() => Self::Denied,
             ResolveError::Refused(refusal) => Self::RefusedImage(refusal.status),

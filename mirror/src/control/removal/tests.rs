@@ -1,4 +1,5 @@
 use darner_mirror_store::{LinkRecord, TagRecord};
+use darner_service::clock::system_time;
 use serde_json::json;
 
 use super::*;
@@ -57,7 +58,7 @@ impl Fixture {
     }
 
     fn remove(&self, text: &str) -> u64 {
-        remove(&self.store, &digest(text), SystemTime::now()).unwrap()
+        remove(&self.store, &digest(text), system_time()).unwrap()
     }
 }
 
@@ -109,7 +110,7 @@ async fn newer_content_stays_and_a_single_blob_can_be_removed() {
     let fixture = fixture();
     let one = image(&["layer"]);
     fixture.keep("a", "1", &one, &["layer"]).await;
-    let earlier = SystemTime::now() - Duration::from_secs(60);
+    let earlier = system_time() - Duration::from_secs(60);
     assert_eq!(remove(&fixture.store, &digest(&one), earlier).unwrap(), 0);
     assert!(fixture.holds(&one) && fixture.has_tag("a", "1"));
     assert_eq!(fixture.remove("layer"), "layer".len() as u64);
@@ -135,7 +136,7 @@ async fn a_removal_waits_for_an_unreadable_manifest() {
     // The store refuses to open a link.
     std::os::unix::fs::symlink("elsewhere", &path).unwrap();
     for _ in 0..2 {
-        assert!(remove(&fixture.store, &digest(&one), SystemTime::now()).is_err());
+        assert!(remove(&fixture.store, &digest(&one), system_time()).is_err());
     }
     fixture.put(&other).await;
     fixture.remove(&one);

@@ -1,5 +1,10 @@
 //! The thread that writes the index, and its queue.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a condition variable waits in real time"
+)]
+
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;

@@ -10,11 +10,11 @@
 //! The lower rank is evicted first, and no content evicts an irreplaceable blob.
 
 use std::collections::{HashMap, HashSet};
-use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_proto::imports::MAX_CONTENTS;
 use darner_proto::imports::holders::UploadId;
+use tokio::time::Instant;
 
 use super::{Ledger, footprint};
 use crate::imports::{ListedBlob, ListedBlobs};

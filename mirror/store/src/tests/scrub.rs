@@ -42,7 +42,7 @@ async fn until_damaged(events: &mut broadcast::Receiver<StoreEvent>) -> (Digest,
 }
 
 async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     while !is_so() {
         assert!(started.elapsed() < TIMEOUT, "{what}");
         tokio::time::sleep(Duration::from_millis(5)).await;

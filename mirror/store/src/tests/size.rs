@@ -1,8 +1,9 @@
 //! A store with 100,000 blobs of 20 MiB, which are sparse files.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::*;
 use crate::encoding::BlobRecord;

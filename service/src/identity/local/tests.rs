@@ -82,7 +82,7 @@ async fn it_outlives_the_process_and_its_certificates_are_renewed() {
     assert!(accepts(&first, path, "127.0.0.1").await);
     assert!(accepts(&second, path, "127.0.0.1").await);
 
-    let now = SystemTime::now();
+    let now = system_time();
     let one = first.config(now).unwrap();
     assert!(Arc::ptr_eq(&one, &first.config(now).unwrap()));
     let soon = first.config(now + RENEW_AFTER / 2).unwrap();
@@ -95,7 +95,7 @@ async fn it_outlives_the_process_and_its_certificates_are_renewed() {
 
 #[tokio::test]
 async fn an_authority_outside_its_validity_is_signed_again_with_its_key() {
-    let (now, year) = (SystemTime::now(), Duration::from_secs(365 * DAY));
+    let (now, year) = (system_time(), Duration::from_secs(365 * DAY));
     for (from, until) in [
         (now + year, now + year * 10),
         (now - year * 10, now - year),

@@ -9,13 +9,14 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_proto::name::RegistryName;
 use darner_service::pem;
 use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::host_directories::{HostsRoot, RegistryDirectory, in_effect};
 use super::host_list::{DEFAULT_DIRECTORY, HostList, own_host, url_of};

@@ -1,11 +1,12 @@
 //! Runs cases with clients, and reports unexpected outcomes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::runtime::{ImagePull, LoginFiles};
 use darner_e2e::data::image::TestImages;
 use futures_util::{StreamExt as _, stream};
+use tokio::time::Instant;
 
 use super::cases::{Case, Outcome};
 use super::versions::{Client, ClientGroup};

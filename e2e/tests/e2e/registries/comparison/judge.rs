@@ -11,7 +11,7 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use darner_e2e::registry::comparison::registry::RegistryLogEntry;
 use darner_e2e::registry::comparison::runtime::{
@@ -22,6 +22,7 @@ use darner_e2e::registry::comparison::state::{
 };
 use darner_proto::digest::Digest;
 use http::Method;
+use tokio::time::Instant;
 
 use super::exceptions::RuleException;
 

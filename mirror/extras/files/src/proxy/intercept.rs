@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
+use darner_service::clock::system_time;
 use darner_service::pem;
 use darner_service::settings::ProxyAuthority;
 use darner_service::text_file::TextFileError;
@@ -104,7 +105,7 @@ impl Interceptor {
 
     fn config(&self, host: &str) -> Result<Arc<ServerConfig>, InterceptError> {
         let mut params = CertificateParams::new(vec![host.to_owned()])?;
-        let now = std::time::SystemTime::now();
+        let now = system_time();
         params.not_before = (now - VALIDITY).into();
         params.not_after = (now + VALIDITY).into();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
