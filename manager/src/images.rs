@@ -17,7 +17,7 @@ use crate::membership::MemberKey;
 pub mod catalog;
 mod digest_prefix;
 mod evidence;
-pub(crate) mod outage;
+pub mod outage;
 pub(crate) mod rollout;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -35,6 +35,7 @@ use darner_mirror_swarm::{PeerError, Peers, PortCheck, SwarmHandle};
 use darner_mirror_upstream::{RuntimeAuthorities, UpstreamError, Upstreams};
 use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
+use darner_proto::outage::report::OutageReport;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::config::ProcessCommand;
@@ -382,6 +383,11 @@ impl MirrorServer {
 
     pub fn runtime_requests(&self) -> RuntimeRequests {
         self.runtime_requests.clone()
+    }
+
+    /// Makes what this node would report to a manager for `darner images --outage`. The function blocks.
+    pub fn outage_reporter(&self) -> Box<dyn Fn() -> OutageReport + Send + Sync> {
+        self.held_images_reporter.outage_reporter()
     }
 
     pub fn serve(self) {

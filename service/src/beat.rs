@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::{self, Instant, Sleep};
 
+use crate::simulation;
+
 /// Each is a multiple of the next. The first is the interval of an idle node's heartbeats to its schedulers.
 const INTERVALS: [Duration; 3] = [
     Duration::from_millis(1500),
@@ -22,7 +24,7 @@ pub fn epoch() -> Instant {
         reason = "runtimes with paused clocks share it"
     )]
     static EPOCH: LazyLock<std::time::Instant> = LazyLock::new(std::time::Instant::now);
-    Instant::from_std(*EPOCH)
+    simulation::host().map_or_else(|| Instant::from_std(*EPOCH), |host| host.started_at())
 }
 
 /// The last beat that is at most `pause` away.

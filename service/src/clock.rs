@@ -2,9 +2,11 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::simulation;
+
 #[expect(clippy::disallowed_methods, reason = "the one place that reads it")]
 pub fn system_time() -> SystemTime {
-    SystemTime::now()
+    simulation::host().map_or_else(SystemTime::now, |host| host.system_time())
 }
 
 pub fn unix_time() -> Duration {

@@ -21,7 +21,6 @@ use darner_proto::trust::Trust;
 use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, ServerConfig};
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -29,6 +28,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::clock::now_seconds;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
+use crate::tcp::TcpConnection;
 
 mod caller;
 mod cluster_key;
@@ -281,7 +281,7 @@ impl ProcessIdentity {
     /// Why the connection was refused. The metrics have counted it.
     pub async fn accept(
         &self,
-        tcp: TcpStream,
+        tcp: TcpConnection,
         protocol: Protocol,
         callers: AcceptedCallers,
         roles: &[PeerRole],
@@ -357,7 +357,7 @@ impl TlsIdentity {
 
     async fn accept(
         &self,
-        tcp: TcpStream,
+        tcp: TcpConnection,
         protocol: Protocol,
         callers: AcceptedCallers,
         roles: &[PeerRole],

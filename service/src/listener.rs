@@ -16,7 +16,6 @@ use futures_util::future::BoxFuture;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketType};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -25,6 +24,7 @@ use tonic::transport::server::{Connected, Server};
 use crate::directory::colocated::RequestAuthority;
 use crate::identity::{AcceptedCallers, PeerRole, PeerStream, ProcessIdentity, Protocol};
 use crate::shutdown::ProcessShutdown;
+use crate::tcp::{TcpConnection, TcpPort};
 pub use slots::{ConnectionSlot, SlotInUse, SlotUsage, client_network};
 use slots::{ConnectionSlots, FileBudget};
 
@@ -36,14 +36,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// A TCP listener with a limited number of connections.
 #[derive(Debug)]
 pub struct Listener {
-    tcp: TcpListener,
+    tcp: TcpPort,
     slots: Arc<ConnectionSlots>,
     address: SocketAddr,
 }
 
 /// A connection in its slot. Reads and writes fail once the slot was given to another connection.
 #[derive(Debug)]
-pub struct ListenerConnection<S = TcpStream> {
+pub struct ListenerConnection<S = TcpConnection> {
     io: S,
     slot: ConnectionSlot,
 }
@@ -73,10 +73,10 @@ pub struct AcceptPolicy {
 ///
 /// # Errors
 /// The error of the operating system.
-pub async fn bind(listen: SocketAddr) -> io::Result<TcpListener> {
-    match TcpListener::bind(listen).await {
+pub async fn bind(listen: SocketAddr) -> io::Result<TcpPort> {
+    match TcpPort::bind(listen).await {
         Err(error) if listen.ip() == Ipv6Addr::UNSPECIFIED && has_no_ipv6(&error) => {
-            TcpListener::bind((Ipv4Addr::UNSPECIFIED, listen.port())).await
+            TcpPort::bind((Ipv4Addr::UNSPECIFIED, listen.port()).into()).await
         }
         bound => bound,
     }
@@ -121,7 +121,7 @@ impl Listener {
     ///
     /// # Errors
     /// The error of the operating system.
-    pub fn new(tcp: TcpListener, connections: usize) -> io::Result<Self> {
+    pub fn new(tcp: TcpPort, connections: usize) -> io::Result<Self> {
         Ok(Self {
             address: tcp.local_addr()?,
             tcp,
@@ -138,7 +138,7 @@ impl Listener {
     ///
     /// # Errors
     /// One attempt failed. The next may follow at once.
-    pub async fn accept(&self) -> Result<(TcpStream, ConnectionSlot, SocketAddr), AcceptError> {
+    pub async fn accept(&self) -> Result<(TcpConnection, ConnectionSlot, SocketAddr), AcceptError> {
         self.slots.until_closed().await;
         let (tcp, from) = match self.tcp.accept().await {
             Ok(accepted) => accepted,
@@ -240,7 +240,7 @@ async fn keep_authority(mut request: Request) -> Request {
 }
 
 impl ListenerConnection {
-    fn new(io: TcpStream, slot: ConnectionSlot) -> Self {
+    fn new(io: TcpConnection, slot: ConnectionSlot) -> Self {
         if let Err(error) = io.set_nodelay(true) {
             tracing::debug!(%error, "small messages may be late on a connection");
         }
@@ -345,6 +345,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ListenerConnection<S> {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
 

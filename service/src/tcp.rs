@@ -1,12 +1,16 @@
 //! Opens TCP connections. A slow name server or a dead address does not use up the time of an address that works.
 
+mod connection;
+
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
+
+pub use connection::{TcpConnection, TcpPort};
 
 /// With glibc, a dead name server costs five seconds for each search domain.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -15,7 +19,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 const MAX_RACED_ADDRESSES: usize = 32;
 
 /// Connects to `host`, a name or an IP address. `limit` begins after the DNS look-up.
-pub async fn connect(host: &str, port: u16, limit: Duration) -> io::Result<TcpStream> {
+pub async fn connect(host: &str, port: u16, limit: Duration) -> io::Result<TcpConnection> {
     let found = timeout(LOOKUP_TIMEOUT, lookup_host((host, port))).await;
     let found =
         found.map_err(|_| io::Error::other(format!("the DNS look-up of {host} timed out")))?;
@@ -28,7 +32,7 @@ pub async fn connect(host: &str, port: u16, limit: Duration) -> io::Result<TcpSt
 pub async fn first_to_accept(
     addresses: &[SocketAddr],
     limit: Duration,
-) -> io::Result<(SocketAddr, TcpStream)> {
+) -> io::Result<(SocketAddr, TcpConnection)> {
     let addresses = &addresses[..addresses.len().min(MAX_RACED_ADDRESSES)];
     let head_start = HEAD_START.min(limit / 3 / addresses.len().max(1) as u32);
     let attempt = |(position, address): (u32, SocketAddr)| async move {
@@ -36,7 +40,7 @@ pub async fn first_to_accept(
         if position > 0 {
             sleep(head_start * position).await;
         }
-        Ok((address, TcpStream::connect(address).await?))
+        Ok((address, TcpConnection::open(address).await?))
     };
     let attempts = (0..).zip(addresses.iter().copied()).map(attempt);
     let mut attempts: FuturesUnordered<_> = attempts.collect();

@@ -235,7 +235,7 @@ async fn serve_connection(
     answer: impl Fn(&Parts) -> Response<Bytes>,
 ) -> Result<()> {
     let accepted = identity.accept(
-        tcp,
+        tcp.into(),
         Protocol::AnyHttp,
         AcceptedCallers::Known,
         PeerRole::NODES,

@@ -28,20 +28,20 @@ use cluster::ClusterReports;
 
 /// A mirror or a seed that is up.
 #[derive(Debug, Clone)]
-pub(crate) struct ForecastNode {
-    pub(crate) key: MemberKey,
-    pub(crate) cluster: String,
-    pub(crate) has_scheduler: bool,
-    pub(crate) report: Option<Arc<OutageReport>>,
+pub struct ForecastNode {
+    pub key: MemberKey,
+    pub cluster: String,
+    pub has_scheduler: bool,
+    pub report: Option<Arc<OutageReport>>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct ForecastQuestion {
-    pub(crate) nodes: Vec<ForecastNode>,
-    pub(crate) name: Option<String>,
-    pub(crate) visibility: Visibility,
-    pub(crate) mirror_image: Option<ImageName>,
-    pub(crate) now_ms: u64,
+pub struct ForecastQuestion {
+    pub nodes: Vec<ForecastNode>,
+    pub name: Option<String>,
+    pub visibility: Visibility,
+    pub mirror_image: Option<ImageName>,
+    pub now_ms: u64,
 }
 
 /// The result for one name in one cluster.
@@ -77,7 +77,7 @@ impl NameForecast<'_> {
     }
 }
 
-pub(crate) fn forecast(question: &ForecastQuestion) -> OutageForecast {
+pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
     let mut clusters = BTreeMap::<&str, Vec<_>>::new();
     for node in &question.nodes {
         clusters.entry(&node.cluster).or_default().push(node);

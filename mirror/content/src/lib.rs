@@ -30,7 +30,6 @@ mod no_storage;
 pub mod observer;
 mod open;
 pub mod outage;
-pub mod own_thread;
 mod peek;
 pub mod prefetch;
 mod private;

@@ -29,6 +29,7 @@ use darner_service::identity::{
 };
 use darner_service::listener::{AcceptError, ConnectionSlot, Listener, SlotInUse, SlotUsage};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::tcp::{TcpConnection, TcpPort};
 use darner_service::traces::{self, TraceSpan};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
@@ -38,7 +39,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 use tower::ServiceExt as _;
 
@@ -91,7 +91,7 @@ async fn closing(server: &HttpServer, shutdown: &ProcessShutdown) {
 
 /// Accepts connections until the process drains and the server has finished. Open connections continue as tasks of `shutdown`.
 async fn accept(
-    listener: TcpListener,
+    listener: TcpPort,
     server: Arc<HttpServer>,
     metrics: ListenMetrics,
     shutdown: ProcessShutdown,
@@ -141,7 +141,7 @@ async fn accept(
 }
 
 async fn connection(
-    stream: TcpStream,
+    stream: TcpConnection,
     client: ClientConnection,
     server: Arc<HttpServer>,
     copies: buffered_body::BufferPool,
@@ -151,7 +151,8 @@ async fn connection(
     let _connected = metrics.connection(server.name);
     tune(&stream, client.address);
     if let Some(max_unsent) = server.max_unsent_bytes
-        && let Err(error) = SockRef::from(&stream).set_tcp_notsent_lowat(max_unsent)
+        && let Some(socket) = stream.socket()
+        && let Err(error) = SockRef::from(socket).set_tcp_notsent_lowat(max_unsent)
     {
         tracing::debug!(%error, "cannot limit unsent bytes in a socket buffer");
     }
@@ -172,13 +173,12 @@ async fn connection(
         let caller = ConnectedCaller::of(&stream);
         return serve(stream, outlet, caller, client, server, shutdown).await;
     }
-    let mut first = [0];
     let peeked = tokio::select! {
-        peeked = timeout(HEAD_TIMEOUT, stream.peek(&mut first)) => peeked,
+        peeked = timeout(HEAD_TIMEOUT, stream.peek()) => peeked,
         () = closing(&server, &shutdown) => return,
     };
     match peeked {
-        Ok(Ok(1)) if first[0] == TLS_HANDSHAKE => {
+        Ok(Ok(Some(TLS_HANDSHAKE))) => {
             let accepted = match &server.security {
                 ListenerSecurity::Sites(keys) => Box::pin(keys.accept(stream)).await,
                 ListenerSecurity::Tls(tls) | ListenerSecurity::TlsOrPlain(tls) => {
@@ -209,7 +209,7 @@ async fn connection(
             }
             return;
         }
-        Ok(Ok(1))
+        Ok(Ok(Some(_)))
             if matches!(
                 server.security,
                 ListenerSecurity::Sites(_) | ListenerSecurity::Tls(_)
@@ -218,21 +218,23 @@ async fn connection(
             metrics.refused(server.name, ConnectionRefusal::Plain);
             return refuse(stream, NOT_PLAIN).await;
         }
-        Ok(Ok(1)) => {}
+        Ok(Ok(Some(_))) => {}
         // Nothing was received, or not in time.
         Ok(_) | Err(_) => return,
     }
-    let stream = PlainConnection::new(stream);
-    let outlet = stream.outlet();
-    serve(
-        stream,
-        outlet,
-        ConnectedCaller::PLAIN,
-        client,
-        server,
-        shutdown,
-    )
-    .await;
+    let caller = ConnectedCaller::PLAIN;
+    match stream {
+        TcpConnection::Kernel(socket) => {
+            let stream = PlainConnection::new(socket);
+            let outlet = stream.outlet();
+            serve(stream, outlet, caller, client, server, shutdown).await;
+        }
+        // Only a socket takes `sendfile`.
+        other => {
+            let (stream, outlet) = (PeerStream::Plain(other), BodyOutlet::of_bytes(copies));
+            serve(stream, outlet, caller, client, server, shutdown).await;
+        }
+    }
 }
 
 /// What the handshake has established about the sender of a connection's requests.
@@ -382,19 +384,21 @@ fn server_span(server: &HttpServer, request: &Request<Body>) -> TraceSpan {
 
 /// Disables Nagle's algorithm, so that small responses are sent immediately. Between processes of
 /// one host, congestion control with pacing only costs time.
-fn tune(stream: &TcpStream, ClientAddress(client): ClientAddress) {
+fn tune(stream: &TcpConnection, ClientAddress(client): ClientAddress) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot disable Nagle's algorithm on a connection");
     }
-    if client.is_some_and(|client| client.is_loopback()) {
+    if client.is_some_and(|client| client.is_loopback())
+        && let Some(socket) = stream.socket()
+    {
         // Not available in every kernel.
-        let _ = rustix::net::sockopt::set_tcp_congestion(stream, "reno");
+        let _ = rustix::net::sockopt::set_tcp_congestion(socket, "reno");
     }
 }
 
 /// Sends a refusal to a client that used the wrong protocol. Reads the client's data first, since
 /// closing with unread data would reset the connection before the client has read the response.
-async fn refuse(mut stream: TcpStream, answer: &[u8]) {
+async fn refuse(mut stream: TcpConnection, answer: &[u8]) {
     let exchange = async {
         let mut hello = [0; 4096];
         let _ = stream.read(&mut hello).await?;

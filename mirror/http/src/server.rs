@@ -12,8 +12,8 @@ use darner_service::identity::local::LocalTlsServer;
 use darner_service::identity::relay::RelayKeys;
 use darner_service::listener;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::tcp::TcpPort;
 use futures_util::future::BoxFuture;
-use tokio::net::TcpListener;
 
 use crate::metrics::ListenMetrics;
 
@@ -82,7 +82,7 @@ impl fmt::Debug for HttpServer {
 /// A bound server. Connections wait until [`HttpListener::serve`].
 #[derive(Debug)]
 pub struct HttpListener {
-    pub socket: TcpListener,
+    pub socket: TcpPort,
     pub address: SocketAddr,
     pub server: HttpServer,
 }

@@ -10,6 +10,7 @@ use darner_service::metrics::MetricsRegistry;
 use futures_util::StreamExt as _;
 use http_body_util::StreamBody;
 use proptest::prelude::*;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
 use super::*;
@@ -118,7 +119,7 @@ impl HttpTestServer {
             body_dropped: Arc::clone(&body_dropped),
         };
         shutdown.spawn(accept(
-            listener,
+            listener.into(),
             Arc::new(front.server()),
             ListenMetrics::default(),
             shutdown.clone(),

@@ -4,6 +4,7 @@
 //!   so caches are created at their first use.
 //! - moka is compiled once for each pair of key and value types, which for all caches would be two fifths of the mirror's
 //!   code and build time. So they share one pair of boxed types, and [`LazyCache`] restores the real ones.
+//! - moka's clock cannot be paused. So each entry knows its own lifetime by tokio's clock, and moka's expiry only frees memory.
 
 mod key;
 
@@ -11,21 +12,40 @@ use std::any::Any;
 use std::hash::Hash;
 use std::marker::PhantomData;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use darner_service::simulation;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use moka::future::{Cache, CacheBuilder};
 use moka::policy::EvictionPolicy;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use key::{BoxedKey, CacheKey};
 
-type BoxedValue = Arc<dyn Any + Send + Sync>;
-type BoxedCache = Cache<BoxedKey, BoxedValue>;
-type BoxedCacheBuilder = CacheBuilder<BoxedKey, BoxedValue, BoxedCache>;
+type BoxedEntry = Arc<CacheEntry<dyn Any + Send + Sync>>;
+type BoxedCache = Cache<BoxedKey, BoxedEntry>;
+type BoxedCacheBuilder = CacheBuilder<BoxedKey, BoxedEntry, BoxedCache>;
 
 pub struct LazyCache<K, V> {
     entries: LazyLock<BoxedCache, Box<dyn FnOnce() -> BoxedCache + Send>>,
-    types: PhantomData<(K, V)>,
+    lifetime: EntryLifetime<V>,
+    keys: PhantomData<K>,
+}
+
+enum EntryLifetime<V> {
+    Unlimited,
+    AfterInsert(Duration),
+    ByValue(fn(&V) -> Duration),
+    AfterUse(Duration),
+}
+
+struct CacheEntry<V: ?Sized> {
+    lifetime: Duration,
+    /// The start of its lifetime.
+    since: Mutex<Instant>,
+    value: V,
 }
 
 impl<K, V> LazyCache<K, V>
@@ -35,16 +55,12 @@ where
 {
     /// At most `capacity` entries, each of which expires `time_to_live` after it was inserted.
     pub fn expiring(capacity: u64, time_to_live: Duration) -> Self {
-        Self::new(capacity, move |cache| cache.time_to_live(time_to_live))
+        Self::new(capacity, EntryLifetime::AfterInsert(time_to_live), |it| it)
     }
 
     /// At most `capacity` entries, each with a time to live of its own.
     pub fn expiring_by(capacity: u64, time_to_live: fn(&V) -> Duration) -> Self {
-        Self::new(capacity, move |cache| {
-            cache.expire_after(ExpiryByValue(Box::new(move |value| {
-                time_to_live(unbox(&**value))
-            })))
-        })
+        Self::new(capacity, EntryLifetime::ByValue(time_to_live), |it| it)
     }
 
     /// Entries whose sizes add up to at most `max_bytes`. Without a `time_to_live` they stay until they are evicted.
@@ -53,57 +69,87 @@ where
         size: fn(&K, &V) -> usize,
         time_to_live: Option<Duration>,
     ) -> Self {
-        Self::new(max_bytes, move |cache| {
-            let cache =
-                cache.weigher(move |key, value| weight(size(unbox(&*key.0), unbox(&**value))));
-            match time_to_live {
-                Some(time_to_live) => cache.time_to_live(time_to_live),
-                None => cache,
-            }
+        let lifetime = time_to_live.map_or(EntryLifetime::Unlimited, EntryLifetime::AfterInsert);
+        Self::new(max_bytes, lifetime, move |cache| {
+            cache.weigher(move |key, entry| weight(size(unbox(&*key.0), unbox(&entry.value))))
         })
     }
 
     /// The most recently used entries whose sizes add up to at most `max_bytes`. Unlike the others, this cache admits a new
     /// entry when it is full of popular ones.
     pub fn recently_used(max_bytes: u64, size: fn(&V) -> usize, max_idle: Duration) -> Self {
-        Self::new(max_bytes, move |cache| {
-            let cache = cache.weigher(move |_, value| weight(size(unbox(&**value))));
-            let cache = cache.time_to_idle(max_idle);
+        Self::new(max_bytes, EntryLifetime::AfterUse(max_idle), move |cache| {
+            let cache = cache.weigher(move |_, entry| weight(size(unbox(&entry.value))));
             cache.eviction_policy(EvictionPolicy::lru())
         })
     }
 
     fn new(
         capacity: u64,
+        lifetime: EntryLifetime<V>,
         configure: impl FnOnce(BoxedCacheBuilder) -> BoxedCacheBuilder + Send + 'static,
     ) -> Self {
+        let (expire, after): (fn(BoxedCacheBuilder, Duration) -> BoxedCacheBuilder, _) =
+            match lifetime {
+                EntryLifetime::AfterInsert(time) => (CacheBuilder::time_to_live, time),
+                EntryLifetime::AfterUse(time) => (CacheBuilder::time_to_idle, time),
+                EntryLifetime::ByValue(_) => {
+                    (|it, _| it.expire_after(ExpiryByEntry), Duration::MAX)
+                }
+                EntryLifetime::Unlimited => (|it, _| it, Duration::MAX),
+            };
         let build = move || {
-            let cache = configure(Cache::builder().max_capacity(capacity));
+            let mut cache = configure(Cache::builder().max_capacity(capacity));
+            // On a busy machine the real clock may overtake a simulated one.
+            if simulation::host().is_none() {
+                cache = expire(cache, after);
+            }
             cache.support_invalidation_closures().build()
         };
         Self {
             entries: LazyLock::new(Box::new(build)),
-            types: PhantomData,
+            lifetime,
+            keys: PhantomData,
         }
     }
 
+    fn entry(&self, value: V) -> BoxedEntry {
+        let lifetime = match self.lifetime {
+            EntryLifetime::Unlimited => Duration::MAX,
+            EntryLifetime::AfterInsert(time) | EntryLifetime::AfterUse(time) => time,
+            EntryLifetime::ByValue(time_of) => time_of(&value),
+        };
+        Arc::new(CacheEntry {
+            lifetime,
+            since: Mutex::new(Instant::now()),
+            value,
+        })
+    }
+
+    fn use_value(&self, entry: &BoxedEntry) -> V {
+        if matches!(self.lifetime, EntryLifetime::AfterUse(_)) {
+            *entry.since.lock() = Instant::now();
+        }
+        unbox::<V>(&entry.value).clone()
+    }
+
     pub fn contains_key(&self, key: &K) -> bool {
-        self.entries.contains_key(key as &dyn CacheKey)
+        contains_key(&self.entries, key)
     }
 
     pub async fn get(&self, key: &K) -> Option<V> {
-        let value = get(&self.entries, key).await?;
-        Some(unbox::<V>(&*value).clone())
+        let entry = get(&self.entries, key).await.filter(is_live)?;
+        Some(self.use_value(&entry))
     }
 
     pub async fn insert(&self, key: K, value: V) {
         let key = BoxedKey(Box::new(key));
-        insert(&self.entries, key, Arc::new(value)).await;
+        insert(&self.entries, key, self.entry(value)).await;
     }
 
     pub async fn remove(&self, key: &K) -> Option<V> {
-        let value = remove(&self.entries, key).await?;
-        Some(unbox::<V>(&*value).clone())
+        let entry = remove(&self.entries, key).await.filter(is_live)?;
+        Some(self.use_value(&entry))
     }
 
     pub async fn invalidate(&self, key: &K) {
@@ -111,7 +157,7 @@ where
     }
 
     pub fn invalidate_keys(&self, matches: impl Fn(&K) -> bool + Send + Sync + 'static) {
-        let matches = move |key: &BoxedKey, _: &BoxedValue| matches(unbox(&*key.0));
+        let matches = move |key: &BoxedKey, _: &BoxedEntry| matches(unbox(&*key.0));
         // Fails only in a cache that was built without support for closures.
         let _ = self.entries.invalidate_entries_if(matches);
     }
@@ -123,10 +169,15 @@ where
         key: K,
         fetch: impl Future<Output = Result<V, E>>,
     ) -> Result<V, Arc<E>> {
-        let fetch = Box::pin(async { Ok(Arc::new(fetch.await?) as BoxedValue) });
+        match get(&self.entries, &key).await {
+            Some(entry) if is_live(&entry) => return Ok(self.use_value(&entry)),
+            Some(_) => self.invalidate(&key).await,
+            None => {}
+        }
+        let fetch = Box::pin(async { Ok(self.entry(fetch.await?)) });
         let key = BoxedKey(Box::new(key));
-        let value = self.entries.try_get_with(key, fetch).await?;
-        Ok(unbox::<V>(&*value).clone())
+        let entry = self.entries.try_get_with(key, fetch).await?;
+        Ok(self.use_value(&entry))
     }
 
     /// The cached value, or a new one if there is none or it is outdated. Concurrent callers get the same value.
@@ -137,9 +188,10 @@ where
         create: impl FnOnce() -> V,
     ) -> V {
         let entry = self.entries.entry(BoxedKey(Box::new(key)));
-        let create = async { Arc::new(create()) as BoxedValue };
-        let entry = entry.or_insert_with_if(create, |value| is_outdated(unbox(&**value)));
-        unbox::<V>(&*entry.await.into_value()).clone()
+        let create = async { self.entry(create()) };
+        let is_replaced = |entry: &BoxedEntry| !is_live(entry) || is_outdated(unbox(&entry.value));
+        let entry = entry.or_insert_with_if(create, is_replaced).await;
+        self.use_value(entry.value())
     }
 
     pub async fn get_or_insert(&self, key: K, value: V) -> V {
@@ -162,15 +214,15 @@ impl<K, V> std::fmt::Debug for LazyCache<K, V> {
 }
 
 // moka's futures are boxed here, because each crate that awaits one would compile it again.
-fn get<'a>(cache: &'a BoxedCache, key: &'a dyn CacheKey) -> BoxFuture<'a, Option<BoxedValue>> {
+fn get<'a>(cache: &'a BoxedCache, key: &'a dyn CacheKey) -> BoxFuture<'a, Option<BoxedEntry>> {
     Box::pin(cache.get(key))
 }
 
-fn insert(cache: &BoxedCache, key: BoxedKey, value: BoxedValue) -> BoxFuture<'_, ()> {
+fn insert(cache: &BoxedCache, key: BoxedKey, value: BoxedEntry) -> BoxFuture<'_, ()> {
     Box::pin(cache.insert(key, value))
 }
 
-fn remove<'a>(cache: &'a BoxedCache, key: &'a dyn CacheKey) -> BoxFuture<'a, Option<BoxedValue>> {
+fn remove<'a>(cache: &'a BoxedCache, key: &'a dyn CacheKey) -> BoxFuture<'a, Option<BoxedEntry>> {
     Box::pin(cache.remove(key))
 }
 
@@ -183,16 +235,36 @@ fn unbox<T: 'static>(boxed: &dyn Any) -> &T {
     unboxed.expect("a LazyCache holds only its own key and value types")
 }
 
-struct ExpiryByValue(Box<dyn Fn(&BoxedValue) -> Duration + Send + Sync>);
+fn is_live(entry: &BoxedEntry) -> bool {
+    entry.since.lock().elapsed() < entry.lifetime
+}
 
-impl moka::Expiry<BoxedKey, BoxedValue> for ExpiryByValue {
+fn contains_key(cache: &BoxedCache, key: &dyn CacheKey) -> bool {
+    // A read that has to wait for moka's housekeeping leaves the answer to moka's clock.
+    let entry = || get(cache, key).now_or_never().flatten();
+    cache.contains_key(key) && entry().as_ref().is_none_or(is_live)
+}
+
+struct ExpiryByEntry;
+
+impl moka::Expiry<BoxedKey, BoxedEntry> for ExpiryByEntry {
     fn expire_after_create(
         &self,
         _: &BoxedKey,
-        value: &BoxedValue,
-        _: Instant,
+        entry: &BoxedEntry,
+        _: std::time::Instant,
     ) -> Option<Duration> {
-        Some(self.0(value))
+        Some(entry.lifetime)
+    }
+
+    fn expire_after_update(
+        &self,
+        _: &BoxedKey,
+        entry: &BoxedEntry,
+        _: std::time::Instant,
+        _: Option<Duration>,
+    ) -> Option<Duration> {
+        Some(entry.lifetime)
     }
 }
 
@@ -227,6 +299,27 @@ mod tests {
         assert_eq!(fetch(1, Err("down")).await, Ok(LONG));
         assert_eq!(fetch(2, Ok(Duration::ZERO)).await, Ok(Duration::ZERO));
         assert_eq!(cache.get(&2).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_expire_by_a_paused_clock_and_only_a_use_prolongs_an_idle_one() {
+        let expiring = LazyCache::<u8, u8>::expiring(10, LONG);
+        let idling = LazyCache::<u8, u8>::recently_used(10, |_| 1, LONG);
+        for key in 1..=4 {
+            expiring.insert(key, key).await;
+            idling.insert(key, key).await;
+        }
+        tokio::time::advance(LONG / 2).await;
+        assert_eq!(expiring.get(&1).await, Some(1));
+        assert_eq!(idling.get(&1).await, Some(1));
+        assert!(idling.contains_key(&2));
+        tokio::time::advance(LONG / 2).await;
+        assert_eq!([1, 2].map(|key| idling.contains_key(&key)), [true, false]);
+        assert_eq!(expiring.get(&1).await, None);
+        assert_eq!(expiring.remove(&2).await, None);
+        assert_eq!(expiring.get_or_insert(3, 0).await, 0);
+        let fetched = expiring.try_get_with(4, async { Ok::<_, ()>(0) });
+        assert_eq!(fetched.await, Ok(0));
     }
 
     #[tokio::test]

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use darner_mirror_content::ContentService;
 use darner_mirror_content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
-use darner_mirror_content::own_thread::on_own_thread;
 use darner_mirror_imports::{KnownImports, as_records};
 use darner_mirror_records::PullRecorder;
 use darner_mirror_resolve::names::MAX_MANIFEST;
@@ -32,6 +31,7 @@ use darner_service::directory::Directory;
 use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
 use darner_service::directory::pulls::ReportedPulls;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::threads::on_own_thread;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -121,6 +121,14 @@ impl HeldImagesReporter {
 
     pub(crate) fn holdings(&self) -> ReportedHoldings {
         self.holdings.clone()
+    }
+
+    pub(crate) fn outage_reporter(&self) -> Box<dyn Fn() -> OutageReport + Send + Sync> {
+        let (scanner, content) = (self.scanner.clone(), self.content.clone());
+        Box::new(move || {
+            scanner.images();
+            scanner.outage_report(&content)
+        })
     }
 
     /// Scans whenever a store has changed, until the process drains.

@@ -22,6 +22,7 @@ use darner_mirror_upstream::diagnosis::RegistryDescription;
 use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::name::Repository;
 use darner_proto::oci::ImageName;
+use darner_service::clock::system_time;
 use darner_service::config::{ProcessCommand, listeners};
 use darner_service::settings::Settings;
 use serde::{Deserialize, Serialize};

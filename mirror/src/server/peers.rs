@@ -13,15 +13,13 @@ use darner_mirror_relay::bases::held::peer_routes;
 use darner_service::identity::ProcessIdentity;
 use darner_service::listener;
 use darner_service::settings::Settings;
-use tokio::net::TcpListener;
+use darner_service::tcp::TcpPort;
 use tokio::sync::Semaphore;
 
 use super::{MirrorStartError, NodeServices};
 
 /// The socket is bound first, because the node announces its address.
-pub(super) async fn bind(
-    settings: &Settings,
-) -> Result<(TcpListener, SocketAddr), MirrorStartError> {
+pub(super) async fn bind(settings: &Settings) -> Result<(TcpPort, SocketAddr), MirrorStartError> {
     let listen = settings.pieces.listen;
     let failed = |source| MirrorStartError::Pieces { listen, source };
     let listener = listener::bind(listen).await.map_err(failed)?;

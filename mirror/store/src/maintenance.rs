@@ -2,11 +2,12 @@
 //! index or were unreadable, and removes abandoned downloads and expired content.
 
 use std::collections::HashMap;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
+use darner_service::threads::{self, StopSignal};
 use tokio::time::Instant;
 
 use super::StoreInner;
@@ -18,44 +19,35 @@ const RETRY_FACTOR: u32 = 100;
 
 /// The thread ends when the sender of `stop` is dropped.
 pub(super) fn start(store: &Arc<StoreInner>, stop: Receiver<()>) -> Result<(), StoreError> {
-    let weak = Arc::downgrade(store);
-    std::thread::Builder::new()
-        .name("store-maintain".to_owned())
-        .spawn(move || maintain(&weak, &stop))
-        .map(drop)
-        .map_err(|error| StoreError::io("start a thread for", store.layout.root(), error))
-}
-
-fn maintain(store: &Weak<StoreInner>, stop: &Receiver<()>) {
-    check_sizes(store, stop);
-    let mut retries = HashMap::new();
-    for turn in 0.. {
-        let more = verify_files(store, stop, &mut retries);
-        match store.upgrade() {
-            Some(store) => {
-                store.tidy();
-                store.check_counted_files(turn);
-            }
-            None => return,
+    let (weak, mut retries, mut turns) = (Arc::downgrade(store), HashMap::new(), 0..);
+    let maintain = move |stop: &StopSignal| {
+        let turn = turns.next()?;
+        if turn == 0 {
+            check_sizes(&weak, stop);
         }
-        if more {
-            continue;
-        }
-        match stop.recv_timeout(INTERVAL) {
-            Err(RecvTimeoutError::Timeout) => {}
-            _ => return,
-        }
-    }
+        let more = verify_files(&weak, stop, &mut retries);
+        let store = weak.upgrade()?;
+        store.tidy();
+        store.check_counted_files(turn);
+        Some(if more { Duration::ZERO } else { INTERVAL })
+    };
+    threads::repeat(
+        "store-maintain",
+        Duration::ZERO,
+        StopSignal(stop),
+        Box::new(maintain),
+    )
+    .map_err(|error| StoreError::io("start a thread for", store.layout.root(), error))
 }
 
 /// Checks the size of every file once after the start.
-fn check_sizes(store: &Weak<StoreInner>, stop: &Receiver<()>) {
+fn check_sizes(store: &Weak<StoreInner>, stop: &StopSignal) {
     let digests = match store.upgrade() {
         Some(held) => held.ledger.lock().keys(),
         None => return,
     };
     for digest in digests {
-        if stop.try_recv() == Err(TryRecvError::Disconnected) {
+        if stop.is_set() {
             return;
         }
         let Some(held) = store.upgrade() else { return };
@@ -67,11 +59,11 @@ fn check_sizes(store: &Weak<StoreInner>, stop: &Receiver<()>) {
 /// for each unreadable file.
 fn verify_files(
     store: &Weak<StoreInner>,
-    stop: &Receiver<()>,
+    stop: &StopSignal,
     retries: &mut HashMap<Digest, Instant>,
 ) -> bool {
     let started_at = Instant::now();
-    let stopped = || stop.try_recv() == Err(TryRecvError::Disconnected);
+    let stopped = || stop.is_set();
     let Some(mut waiting) = store.upgrade().map(|held| {
         let ledger = held.ledger.lock();
         retries.retain(|digest, _| ledger.unverified(digest).is_some());

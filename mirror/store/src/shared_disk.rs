@@ -8,10 +8,11 @@
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use darner_service::threads::{self, RepeatedWork, StopSignal};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -53,10 +54,11 @@ impl SharedDisk {
             runtime_folder: OnceLock::new(),
             _thread: thread,
         });
-        let weak = Arc::downgrade(&disk);
-        std::thread::Builder::new()
-            .name("store-reserve".to_owned())
-            .spawn(move || keep_reserve(&weak, &stop))
+        let (pause, work) = (
+            *MEASURE_INTERVALS.start(),
+            keep_reserve(Arc::downgrade(&disk)),
+        );
+        threads::repeat("store-reserve", pause, StopSignal(stop), work)
             .map_err(|error| StoreError::io("start a thread for", path, error))?;
         Ok(disk)
     }
@@ -244,15 +246,14 @@ impl StoreInner {
 }
 
 /// Runs until the disk's last store is closed.
-fn keep_reserve(disk: &Weak<SharedDisk>, stop: &Receiver<()>) {
+fn keep_reserve(disk: Weak<SharedDisk>) -> RepeatedWork {
     let (mut pressure, mut was_full) = (DiskPressure::default(), false);
-    let mut interval = *MEASURE_INTERVALS.start();
-    while stop.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-        let Some(disk) = disk.upgrade() else { return };
-        interval = disk.measure_interval();
+    Box::new(move |_| {
+        let disk = disk.upgrade()?;
+        let interval = disk.measure_interval();
         // The stores report a directory that is missing.
         if disk.relieve(&mut pressure).is_err() {
-            continue;
+            return Some(interval);
         }
         disk.measure_demand(&pressure);
         disk.measure_runtime_disk();
@@ -263,5 +264,6 @@ fn keep_reserve(disk: &Weak<SharedDisk>, stop: &Receiver<()>) {
             Some(_) | None => {}
         }
         was_full = problem.is_some();
-    }
+        Some(interval)
+    })
 }

@@ -13,12 +13,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use darner_mirror_limits::cache::LazyCache;
+use darner_service::simulation::{self, SimulatedHost};
 use darner_service::tcp::first_to_accept;
 use futures_util::future::BoxFuture;
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::{Client, ClientBuilder, Request, Response};
+use reqwest::{Body, Client, ClientBuilder, Request, Response, ResponseBuilderExt as _};
 use tokio::time::sleep;
 use tower::BoxError;
 use tower::util::MapFutureLayer;
@@ -66,6 +68,8 @@ struct ConnectAttempt {
     dialer: Arc<Dialer>,
     url: Url,
     may_restart: bool,
+    /// Why a simulated host has got no connection.
+    simulated_failure: Option<io::ErrorKind>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -189,11 +193,19 @@ impl DialingClient {
         request: Request,
         may_restart: bool,
     ) -> reqwest::Result<Response> {
-        let attempt = ConnectAttempt {
+        let mut attempt = ConnectAttempt {
             dialer: self.dialer.clone(),
             url: request.url().clone(),
             may_restart,
+            simulated_failure: None,
         };
+        if let Some(host) = simulation::host() {
+            match Box::pin(send_simulated(&*host, &request)).await {
+                Ok(response) => return Ok(response),
+                // Only the library can make its errors, so it meets the failure while connecting.
+                Err(error) => attempt.simulated_failure = Some(error.kind()),
+            }
+        }
         ATTEMPT.scope(attempt, client.execute(request)).await
     }
 
@@ -201,6 +213,20 @@ impl DialingClient {
     pub(super) fn get(&self, url: Url) -> reqwest::RequestBuilder {
         self.client.get(url)
     }
+}
+
+async fn send_simulated(host: &dyn SimulatedHost, request: &Request) -> io::Result<Response> {
+    let body = request.body().and_then(Body::as_bytes).unwrap_or_default();
+    let mut sent = http::Request::new(Bytes::copy_from_slice(body));
+    *sent.method_mut() = request.method().clone();
+    *sent.uri_mut() = request.url().as_str().parse().map_err(io::Error::other)?;
+    *sent.headers_mut() = request.headers().clone();
+    let (head, body) = host.request(sent).await?.into_parts();
+    let response = http::Response::builder().status(head.status);
+    let response = response.url(request.url().clone()).body(body);
+    let mut response = response.map_err(io::Error::other)?;
+    *response.headers_mut() = head.headers;
+    Ok(response.into())
 }
 
 /// Wraps the library's future for a new connection.
@@ -216,6 +242,9 @@ impl ConnectAttempt {
         self,
         connecting: impl Future<Output = Result<Connection, BoxError>>,
     ) -> Result<Connection, BoxError> {
+        if let Some(kind) = self.simulated_failure {
+            return Err(io::Error::from(kind).into());
+        }
         let dialer = &self.dialer;
         let proxy = dialer.proxy(&self.url);
         let url = proxy.as_ref().unwrap_or(&self.url);

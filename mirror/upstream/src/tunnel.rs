@@ -16,7 +16,6 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::ServerName;
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt as _;
 
@@ -103,7 +102,7 @@ async fn connect_to_proxy(proxy: Uri) -> io::Result<TokioIo<Box<dyn OutsideStrea
     Ok(TokioIo::new(Box::new(connector.connect(name, tcp).await?)))
 }
 
-async fn dial(uri: &Uri) -> io::Result<TcpStream> {
+async fn dial(uri: &Uri) -> io::Result<tcp::TcpConnection> {
     let usual_port = if uri.scheme_str() == Some("https") {
         443
     } else {

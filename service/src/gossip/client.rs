@@ -22,12 +22,13 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::net::TcpStream;
+use tokio::net::lookup_host;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::metrics::GossipMetrics;
 use crate::identity::{Connector, PeerCaller, PeerRole, ProcessIdentity, Protocol};
+use crate::tcp::first_to_accept;
 
 /// For one packet and its response, with a new connection. Also the longest wait behind earlier packets.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -184,8 +185,11 @@ impl GossipClient {
 
 /// Whether the host accepts a TCP connection. The kernel does so however busy the process is.
 async fn can_connect(address: &str) -> bool {
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    matches!(connected, Ok(Ok(_)))
+    let connect = async {
+        let addresses = Vec::from_iter(lookup_host(address).await?);
+        first_to_accept(&addresses, CONNECT_TIMEOUT).await
+    };
+    matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
 }
 
 /// Whether the connection was refused: no process listens on the port.

@@ -246,7 +246,7 @@ mod tests {
             let (tcp, _) = listener.accept().await.unwrap();
             let accepted = server
                 .accept(
-                    tcp,
+                    tcp.into(),
                     Protocol::Http1,
                     AcceptedCallers::Known,
                     PeerRole::NODES,
@@ -282,7 +282,7 @@ mod tests {
         let serving = async {
             let (tcp, _) = backend.accept().await.unwrap();
             let accepted = server.accept(
-                tcp,
+                tcp.into(),
                 Protocol::Http1,
                 AcceptedCallers::Known,
                 PeerRole::NODES,

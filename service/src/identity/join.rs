@@ -25,7 +25,6 @@ use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
@@ -338,7 +337,7 @@ impl ClusterJoin {
 }
 
 type Connecting = Pin<Box<dyn Future<Output = std::io::Result<JoinConnectionIo>> + Send>>;
-type JoinConnectionIo = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>;
+type JoinConnectionIo = TokioIo<tokio_rustls::client::TlsStream<tcp::TcpConnection>>;
 
 /// Connects to the manager. Once the authorities are known, its certificate must be that of a manager.
 fn connect(uri: Uri, config: Arc<ClientConfig>, is_known: bool) -> Connecting {

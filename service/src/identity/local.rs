@@ -25,7 +25,6 @@ use rcgen::{
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use x509_parser::extensions::GeneralName;
@@ -35,6 +34,7 @@ use super::read_ahead::ReadAhead;
 use super::{PeerStream, Protocol, tls};
 use crate::clock::system_time;
 use crate::replace::replace;
+use crate::tcp::TcpConnection;
 
 /// The directory for key and certificate, in the data directory.
 pub const DIRECTORY: &str = "registry-tls";
@@ -149,7 +149,7 @@ impl LocalTlsServer {
     ///
     /// # Errors
     /// The handshake fails or times out.
-    pub async fn accept(&self, tcp: TcpStream) -> io::Result<PeerStream> {
+    pub async fn accept(&self, tcp: TcpConnection) -> io::Result<PeerStream> {
         let config = self.config(system_time()).map_err(io::Error::other)?;
         let handshake = TlsAcceptor::from(config).accept(ReadAhead::new(tcp));
         let tls = timeout(timeouts::HANDSHAKE, handshake).await;

@@ -8,28 +8,29 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
+
+use crate::tcp::TcpConnection;
 
 /// Eight full TLS records, which are still in the processor cache when they are decrypted.
 const READ: usize = 128 << 10;
 
 #[derive(Debug)]
 pub(super) struct ReadAhead {
-    tcp: TcpStream,
+    tcp: TcpConnection,
     /// Bytes that were read from the socket and not yet taken.
     waiting: BytesMut,
 }
 
 impl ReadAhead {
-    pub(super) fn new(tcp: TcpStream) -> Self {
+    pub(super) fn new(tcp: TcpConnection) -> Self {
         Self {
             tcp,
             waiting: BytesMut::new(),
         }
     }
 
-    pub(super) fn socket(&self) -> &TcpStream {
+    pub(super) fn connection(&self) -> &TcpConnection {
         &self.tcp
     }
 
@@ -99,13 +100,13 @@ impl AsyncWrite for ReadAhead {
 mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     async fn pair() -> (TcpStream, ReadAhead) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap());
         let (client, server) = tokio::join!(client, listener.accept());
-        (client.unwrap(), ReadAhead::new(server.unwrap().0))
+        (client.unwrap(), ReadAhead::new(server.unwrap().0.into()))
     }
 
     #[tokio::test]

@@ -24,7 +24,6 @@ use rustls::server::Acceptor;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client};
 
@@ -35,6 +34,7 @@ use super::stream::CHANNEL_BINDING;
 use super::{KeyMaterial, Peer, PeerStream, TlsSessionId, tls};
 use crate::secret::Secret;
 use crate::shutdown::ProcessShutdown;
+use crate::tcp::TcpConnection;
 use crate::text_file;
 use key_file::RelayKey;
 use verifier::KeyVerifier;
@@ -118,11 +118,11 @@ impl RelayKeys {
     ///
     /// # Errors
     /// The client has none of the keys, or the connection breaks.
-    pub async fn accept(&self, tcp: TcpStream) -> io::Result<PeerStream> {
+    pub async fn accept(&self, tcp: TcpConnection) -> io::Result<PeerStream> {
         timeout(HANDSHAKE_TIMEOUT, self.handshake(tcp)).await?
     }
 
-    async fn handshake(&self, tcp: TcpStream) -> io::Result<PeerStream> {
+    async fn handshake(&self, tcp: TcpConnection) -> io::Result<PeerStream> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(tcp)).await?;
         let key = self.named_or_first(start.client_hello().alpn().and_then(Iterator::last));
         let (certificate, verifier) = self.credentials(&key, Role::Seed)?;

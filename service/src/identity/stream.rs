@@ -13,7 +13,6 @@ use hyper_util::client::legacy::connect;
 use nix::sys::socket::setsockopt;
 use nix::{libc, setsockopt_impl, sockopt_impl};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
@@ -21,6 +20,7 @@ use tonic::transport::server::Connected;
 use super::connections::ConnectionEntry;
 use super::peer::Peer;
 use super::read_ahead::ReadAhead;
+use crate::tcp::TcpConnection;
 
 /// How much is encrypted before one write to the socket: a system call for each record would cost more
 /// than it moves.
@@ -42,7 +42,7 @@ sockopt_impl!(
 #[derive(Debug)]
 pub enum PeerStream {
     /// Without encryption: `[identity] insecure`.
-    Plain(TcpStream),
+    Plain(TcpConnection),
     Secured(Box<TlsConnection>),
 }
 
@@ -110,9 +110,9 @@ impl PeerStream {
                 return read;
             }
             // Sandboxes that lack the option only wake more often.
-            if setsockopt(self.socket(), ReceiveLowWater, &expected).is_ok() {
+            if self.wake_at(expected).is_ok() {
                 let read = tokio::time::timeout(BULK_TIMEOUT, self.read_buf(room)).await;
-                setsockopt(self.socket(), ReceiveLowWater, &1)?;
+                self.wake_at(1)?;
                 if let Ok(read) = read {
                     return read;
                 }
@@ -121,11 +121,13 @@ impl PeerStream {
         self.read_buf(room).await
     }
 
-    fn socket(&self) -> &TcpStream {
-        match self {
+    fn wake_at(&self, bytes: usize) -> io::Result<()> {
+        let tcp = match self {
             Self::Plain(tcp) => tcp,
-            Self::Secured(secured) => secured.tls.get_ref().0.socket(),
-        }
+            Self::Secured(secured) => secured.tls.get_ref().0.connection(),
+        };
+        let socket = tcp.socket().ok_or(io::ErrorKind::Unsupported)?;
+        Ok(setsockopt(socket, ReceiveLowWater, &bytes)?)
     }
 
     /// Whether the TLS handshake chose HTTP/2.
@@ -274,7 +276,7 @@ impl connect::Connection for PeerStream {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt as _;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -283,7 +285,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connecting = TcpStream::connect(listener.local_addr().unwrap());
         let (sender, receiver) = tokio::join!(connecting, listener.accept());
-        let (mut sender, mut stream) = (sender.unwrap(), PeerStream::Plain(receiver.unwrap().0));
+        let (mut sender, mut stream) = (
+            sender.unwrap(),
+            PeerStream::Plain(receiver.unwrap().0.into()),
+        );
         sender.set_nodelay(true).unwrap();
         let sending = async {
             for part in parts {

@@ -10,7 +10,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tower::Service as _;
 
 use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
@@ -127,7 +127,9 @@ async fn listen(
     ProcessShutdown::default().spawn(async move {
         loop {
             let (tcp, _) = listener.accept().await.unwrap();
-            let accepted = server.accept(tcp, Protocol::Grpc, callers, roles).await;
+            let accepted = server
+                .accept(tcp.into(), Protocol::Grpc, callers, roles)
+                .await;
             if let Ok(stream) = accepted {
                 ProcessShutdown::default().spawn(answer(stream));
             }

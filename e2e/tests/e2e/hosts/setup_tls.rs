@@ -71,7 +71,7 @@ impl Impostor {
                     continue;
                 }
                 seen.connections.fetch_add(1, Ordering::Relaxed);
-                if first[0] != 0x16 || local.accept(tcp).await.is_ok() {
+                if first[0] != 0x16 || local.accept(tcp.into()).await.is_ok() {
                     seen.deceived.fetch_add(1, Ordering::Relaxed);
                 }
             }

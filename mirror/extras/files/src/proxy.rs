@@ -36,6 +36,7 @@ use darner_mirror_upstream::Upstreams;
 use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
 use darner_service::settings::{self, RouteTo};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::tcp::TcpConnection;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -257,7 +258,7 @@ impl ProxyFront {
             .map_err(|error| forbidden(error.to_string()))
     }
 
-    async fn open(&self, url: &Url) -> Result<tokio::net::TcpStream, TextRefusal> {
+    async fn open(&self, url: &Url) -> Result<TcpConnection, TextRefusal> {
         let addresses = self.files.hosts().addresses(url).await;
         let addresses = addresses
             .map_err(|error| TextRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;

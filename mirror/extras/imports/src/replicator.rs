@@ -10,7 +10,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_content::own_thread::on_own_thread;
 use darner_mirror_download::Downloads;
 use darner_mirror_swarm::sessions::SessionInput;
 use darner_proto::digest::Digest;
@@ -20,6 +19,7 @@ use darner_proto::peer::Priority;
 use darner_service::backoff::Pauses;
 use darner_service::health::ProcessHealth;
 use darner_service::metrics::MetricsRegistry;
+use darner_service::threads::on_own_thread;
 use darner_service_kubernetes::NodeCordon;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -32,7 +32,7 @@ async fn start(
         ..HttpServer::new("secured", 8, Router::new().fallback(caller))
     };
     let (metrics, ending) = (ListenMetrics::default(), shutdown.clone());
-    shutdown.spawn(accept(listener, Arc::new(front), metrics, ending));
+    shutdown.spawn(accept(listener.into(), Arc::new(front), metrics, ending));
     let pem = std::fs::read(directory.path().join(AUTHORITY)).unwrap();
     let authority = reqwest::Certificate::from_pem(&pem).unwrap();
     let client = reqwest::Client::builder().no_proxy();

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use super::*;
@@ -36,7 +36,7 @@ async fn accepts(local: &LocalTlsServer, directory: &Path, name: &str) -> bool {
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let serving = async {
         let (tcp, _) = listener.accept().await.unwrap();
-        local.accept(tcp).await.is_ok()
+        local.accept(tcp.into()).await.is_ok()
     };
     let connecting = async {
         let tcp = TcpStream::connect(address).await.unwrap();

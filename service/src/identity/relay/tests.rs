@@ -2,7 +2,7 @@ use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier as _;
 use tempfile::NamedTempFile;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::identity::{
@@ -34,7 +34,7 @@ impl End {
     /// The relay's stream with the site's name, or the site's error.
     async fn connect_to(&self, relay: &Self) -> io::Result<(String, PeerStream)> {
         let (near, far) = sockets().await;
-        let (accepted, connected) = tokio::join!(relay.0.accept(near), self.0.connect(far));
+        let (accepted, connected) = tokio::join!(relay.0.accept(near.into()), self.0.connect(far));
         assert_eq!(accepted.is_ok(), connected.is_ok());
         let (session, stream) = (connected?.1, accepted?);
         assert_eq!(stream.session(), Some(session));
@@ -112,7 +112,7 @@ async fn either_end_may_be_of_version_0_2_0() {
 
     let (near, far) = sockets().await;
     let accepting = old.accept(
-        near,
+        near.into(),
         Protocol::AnyHttp,
         AcceptedCallers::Known,
         PeerRole::NODES,
@@ -123,7 +123,7 @@ async fn either_end_may_be_of_version_0_2_0() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let connector = old.connector(Protocol::Http1, &[PeerRole::Member(Role::Seed)]);
-    let accepting = async { new.0.accept(listener.accept().await?.0).await };
+    let accepting = async { new.0.accept(listener.accept().await?.0.into()).await };
     let (accepted, connected) = tokio::join!(accepting, connector.open(&address));
     assert_eq!(accepted.unwrap().session(), connected.unwrap().session());
 }

@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use darner_service::shutdown::ProcessShutdown;
-use darner_service::tcp::first_to_accept;
+use darner_service::tcp::{TcpConnection, first_to_accept};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 /// Leaves time to look up the name before the client's request for the tunnel times out.
@@ -21,7 +20,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connects to the first address that accepts.
-pub(super) async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+pub(super) async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpConnection> {
     let (_, stream) = first_to_accept(addresses, CONNECT_TIMEOUT).await?;
     // Failure only increases latency.
     let _ = stream.set_nodelay(true);
@@ -29,14 +28,14 @@ pub(super) async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 /// Copies until both sides have closed, one fails, or the connection is idle for too long.
-pub(super) async fn run(upgrade: OnUpgrade, stream: TcpStream, shutdown: ProcessShutdown) {
+pub(super) async fn run(upgrade: OnUpgrade, stream: TcpConnection, shutdown: ProcessShutdown) {
     let client = match upgrade.await {
         Ok(client) => TokioIo::new(client),
         Err(error) => return tracing::debug!(%error, "the client of a tunnel disconnected"),
     };
     let copied_bytes = AtomicU64::new(0);
     let (from_client, to_client) = tokio::io::split(client);
-    let (from_host, to_host) = stream.into_split();
+    let (from_host, to_host) = tokio::io::split(stream);
     let copying = async {
         tokio::try_join!(
             copy(from_client, to_host, &copied_bytes),

@@ -42,7 +42,12 @@ async fn identity(name: &str) -> ProcessIdentity {
 
 /// Answers every request with a body that never ends, like an availability stream.
 async fn serve(identity: ProcessIdentity, tcp: TcpStream, protocol: Protocol) {
-    let accepted = identity.accept(tcp, protocol, AcceptedCallers::Known, PeerRole::NODES);
+    let accepted = identity.accept(
+        tcp.into(),
+        protocol,
+        AcceptedCallers::Known,
+        PeerRole::NODES,
+    );
     let stream = TokioIo::new(accepted.await.unwrap());
     let service = service_fn(async |_| {
         let frames = stream::pending::<Result<Frame<Bytes>, Infallible>>();
