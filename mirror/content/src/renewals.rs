@@ -2,6 +2,9 @@
 //! does that for an image that simply runs.
 //!
 //! It is the same for images in containerd, for those from before the install, and for the store of a Docker or Podman host.
+//!
+//! In an outage, other nodes take a tag from its first seed. That seed may have been away for a pull or a renewal, or may have
+//! lost its store. So a holder also names each tag to that seed, as soon as a scheduler lists it.
 
 mod held_names;
 mod schedule;
@@ -10,13 +13,15 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use darner_mirror_resolve::names::{HeldName, RenewalOutcome};
+use darner_proto::id::{Host, Role};
 use darner_proto::name::Reference;
 use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::ContentService;
 use schedule::{RenewalSchedule, RenewalStep};
@@ -25,6 +30,8 @@ use schedule::{RenewalSchedule, RenewalStep};
 const FIRST_ROUND_AFTER: Duration = Duration::from_secs(3);
 /// Between rounds: the longest pause, unless a registry or a seed has not answered.
 const ROUND_PAUSES: Pauses = Pauses::new(Duration::from_secs(60), Duration::from_secs(3600));
+/// Seeds that come and go start no more rounds than one in this time.
+const AFTER_NEW_SEEDS: Duration = Duration::from_secs(1);
 /// Between names, since all nodes of a cluster may begin at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// After this many failures in one round, a registry's other names wait for the next.
@@ -36,14 +43,28 @@ impl ContentService {
         Box::pin(async move {
             let rounds = async {
                 let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
+                let mut owners = self.0.public.parts().swarm.watch_owners();
                 sleep(FIRST_ROUND_AFTER).await;
+                // A round for the seeds does not move it, or all nodes would renew at the same time from then on.
+                let mut regular_at = Instant::now();
                 loop {
-                    if Box::pin(self.renew_due_names(&mut schedule)).await {
+                    owners.mark_unchanged();
+                    let is_complete = Box::pin(self.renew_due_names(&mut schedule)).await;
+                    if regular_at <= Instant::now() {
+                        regular_at = Instant::now() + ROUND_PAUSES.longest;
+                    }
+                    let next_at = if is_complete {
                         retry_after = Duration::ZERO;
-                        sleep(ROUND_PAUSES.longest).await;
+                        regular_at
                     } else {
                         retry_after = ROUND_PAUSES.after(retry_after);
-                        sleep(retry_after).await;
+                        Instant::now() + retry_after
+                    };
+                    if timeout_at(next_at, until_seeds_are_listed(&mut owners))
+                        .await
+                        .is_ok()
+                    {
+                        sleep(AFTER_NEW_SEEDS).await;
                     }
                 }
             };
@@ -57,24 +78,23 @@ impl ContentService {
     /// Returns whether the registries and the seeds have answered for all.
     async fn renew_due_names(&self, schedule: &mut RenewalSchedule) -> bool {
         let (resolver, mut failures) = (&self.0.resolver, HashMap::new());
-        let mut has_missed_seed = false;
-        for (name, step) in schedule.due(self.held_names().await, now_ms()) {
+        let (held, mut has_missed_seed) = (self.held_names().await, false);
+        let first_seed = |name: &HeldName| resolver.first_seed(name);
+        for (name, step) in schedule.due(held, now_ms(), first_seed) {
             let (repository, target) = (&name.repository, name.target());
             let failed: &mut usize = failures.entry(repository.registry.clone()).or_default();
             if *failed == MAX_FAILURES {
                 continue;
             }
+            let seed = first_seed(&name);
             let outcome = match step {
                 RenewalStep::Whole => resolver.renew(&name).await,
-                RenewalStep::AtSeed if resolver.has_seed_for(&name) => {
-                    resolver.repeat_at_seed(&name).await
-                }
-                RenewalStep::AtSeed => continue,
+                RenewalStep::AtSeed => resolver.repeat_at_seed(&name).await,
             };
-            has_missed_seed |= matches!(outcome, RenewalOutcome::ExistsWithoutSeed(_))
-                && resolver.has_seed_for(&name);
+            has_missed_seed |=
+                matches!(outcome, RenewalOutcome::ExistsWithoutSeed(_)) && seed.is_some();
             tracing::debug!(source = %repository, name = %name.reference, ?outcome, "checked a held name");
-            schedule.record(&name, outcome, now_ms());
+            schedule.record(&name, outcome, seed.as_ref(), now_ms());
             match outcome {
                 RenewalOutcome::Exists(_) | RenewalOutcome::ExistsWithoutSeed(_) => {
                     self.protect_in_cluster(repository, &target);
@@ -98,4 +118,13 @@ impl ContentService {
         }
         !has_missed_seed && failures.values().all(|failed| *failed == 0)
     }
+}
+
+async fn until_seeds_are_listed(owners: &mut watch::Receiver<Vec<Host>>) {
+    while owners.changed().await.is_ok() {
+        if owners.borrow().iter().any(|it| it.role == Role::Seed) {
+            return;
+        }
+    }
+    std::future::pending().await
 }

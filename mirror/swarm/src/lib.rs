@@ -177,6 +177,11 @@ impl SwarmHandle {
         self.owners.borrow().clone()
     }
 
+    /// Changes whenever a scheduler lists the owners, which it also does for each new session.
+    pub fn watch_owners(&self) -> watch::Receiver<Vec<Host>> {
+        self.owners.clone()
+    }
+
     /// Asks the schedulers for the holders of `key`; empty if none answers within two seconds.
     pub async fn find(&self, key: &Digest) -> Vec<Host> {
         self.find_nodes(key, WantedNodes::Holders).await

@@ -51,7 +51,7 @@ pub struct HeldName {
 pub enum RenewalOutcome {
     /// The registry had the name at this time, in Unix milliseconds.
     Exists(u64),
-    /// As `Exists`, but only this node's record is renewed. In an outage, other nodes get the seed's record.
+    /// As `Exists`, but the [first seed](Resolver::first_seed) has had no part in it.
     ExistsWithoutSeed(u64),
     Refused,
     Unanswered,
@@ -102,9 +102,12 @@ impl Resolver {
         })
     }
 
-    /// Whether another node is a seed that would renew the name now.
-    pub fn has_seed_for(&self, name: &HeldName) -> bool {
-        self.nodes.has_seeds(&name.repository) && !self.renewing_seeds(name).is_empty()
+    /// The seed whose record of a tag other nodes would get in an outage now; `None` if that is this node. Any holder may
+    /// answer for a digest.
+    pub fn first_seed(&self, name: &HeldName) -> Option<Host> {
+        let is_tag = matches!(name.reference, Reference::Tag(_));
+        let first = self.renewing_seeds(name).into_iter().next();
+        first.filter(|_| is_tag && self.nodes.has_seeds(&name.repository))
     }
 
     /// Repeats the seed's part of a renewal. This node sends the registry no request for the name.
@@ -128,7 +131,7 @@ impl Resolver {
             age_ms: now_ms().saturating_sub(name.pulled_ms),
         };
         let request = ResolveRequest::new(&name.repository, &target, ResolveMode::Renew(held));
-        for seed in &self.renewing_seeds(name) {
+        for (position, seed) in self.renewing_seeds(name).iter().enumerate() {
             let requested_ms = now_ms();
             let seen_ms = match &name.reference {
                 Reference::Tag(_) => {
@@ -156,7 +159,10 @@ impl Resolver {
                 }
             };
             let is_recent = requested_ms.saturating_sub(seen_ms) < millis(RENEWAL_INTERVAL);
-            return is_recent.then_some(RenewalOutcome::Exists(seen_ms));
+            return is_recent.then_some(match position {
+                0 => RenewalOutcome::Exists(seen_ms),
+                _ => RenewalOutcome::ExistsWithoutSeed(seen_ms),
+            });
         }
         None
     }
@@ -268,6 +274,18 @@ impl Resolver {
         {
             self.nodes.fetch_tagged_manifest(repository, &target).await;
             return Ok(seen_ms);
+        }
+        // The holder may have pulled the tag past this seed, after the answer that renewals share.
+        let (shared, key) = (
+            &self.renewals.0,
+            (repository.clone(), name.reference.clone()),
+        );
+        if shared
+            .get(&key)
+            .await
+            .is_some_and(|it| it.at_ms < name.pulled_ms)
+        {
+            shared.invalidate(&key).await;
         }
         let (current, mut at_ms) = self.head(repository, &name.reference).await?;
         let pulled_ms = if current == Some(name.digest) {

@@ -81,7 +81,8 @@ async fn a_renewal_reports_that_it_has_missed_the_seed_and_can_be_repeated_there
     found(mirror.tag("a", "v1").await);
     pulled_long_ago(&seed, pulled);
     let (resolver, name) = (&mirror.resolver, pulled_long_ago(&mirror, pulled));
-    assert!(resolver.has_seed_for(&name) && !seed.resolver.has_seed_for(&name));
+    assert_eq!(resolver.first_seed(&name), Some(seed.host.clone()));
+    assert_eq!(seed.resolver.first_seed(&name), None);
     // The seed asks first.
     fake.rule(InjectionRule::new("/manifests/v1", InjectedFault::Status(503)).times(2));
     let outcome = resolver.renew(&name).await;
