@@ -1,13 +1,17 @@
 //! The keys under which holders of private content announce themselves. Each is a hash, so a scheduler can only test a guess. Pure.
 //!
 //! A scheduler names only a few holders of a key, and those may all have missed that a tag has moved. So a holder also announces
-//! the period in which the registry confirmed its tag, at five levels of precision. A search descends to the latest period.
+//! the period in which the registry confirmed its tag, at eight levels of precision. A search descends to the latest period,
+//! until the scheduler can name all of its holders.
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 
-/// A period lasts two to the power of this many milliseconds: from fifty days down to a minute.
-const PERIOD_BITS: [u32; 5] = [32, 28, 24, 20, 16];
+/// A period lasts two to the power of this many milliseconds: from fifty days down to 16 ms, since many nodes pull
+/// within a minute.
+const PERIOD_BITS: [u32; 8] = [32, 28, 24, 20, 16, 12, 8, 4];
+/// Nodes of 0.5.0 announce no shorter periods than those of this level, which last a minute.
+const LAST_COMMON_LEVEL: usize = 4;
 const PERIODS_PER_LEVEL: u64 = 16;
 
 /// One of the periods in which a tag was confirmed.
@@ -71,6 +75,11 @@ impl ConfirmedPeriod {
             .collect()
     }
 
+    /// Whether nodes of every version announce it.
+    pub(super) fn is_announced_by_all(self) -> bool {
+        self.level <= LAST_COMMON_LEVEL
+    }
+
     pub(super) fn key(self, repository: &Repository, tag: &Tag) -> Digest {
         key(
             "period",
@@ -89,7 +98,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_descent_ends_in_the_minute_of_the_newest_confirmation(ages in prop::collection::vec(0..700 * 86_400_000u64, 1..20)) {
+        fn the_descent_ends_in_the_shortest_period_of_the_newest_confirmation(ages in prop::collection::vec(0..700 * 86_400_000u64, 1..20)) {
             let now_ms = 1_800_000_000_000;
             let announced: HashSet<_> = ages.iter().flat_map(|age| ConfirmedPeriod::around(now_ms - age)).collect();
             let (mut periods, mut reached) = (ConfirmedPeriod::longest(now_ms), None);

@@ -181,14 +181,19 @@ impl<'a> OutageSearch<'a> {
                     .map(|key| swarm.find_nodes(key, WantedNodes::KnownHolders)),
             )
             .await;
-            match periods
-                .into_iter()
-                .zip(found)
-                .find(|(_, holders)| !holders.is_empty())
-            {
-                Some((period, holders)) => (periods, latest) = (period.parts(), holders),
-                None => return latest,
+            let mut found = periods.into_iter().zip(found);
+            let Some((period, holders)) = found.find(|(_, holders)| !holders.is_empty()) else {
+                return latest;
+            };
+            let is_all = holders.len() < MAX_FOUND;
+            if period.is_announced_by_all() {
+                latest.clear();
             }
+            latest.extend(holders);
+            if is_all {
+                return latest;
+            }
+            periods = period.parts();
         }
     }
 
