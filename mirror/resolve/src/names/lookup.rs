@@ -170,6 +170,7 @@ impl<S: LookupSources> Lookup<S> {
         } else {
             self.head_start
         };
+        let owners_until = Instant::now() + timeouts::OWNER_LOOKUP + timeouts::SLOW_REGISTRY;
         sleep(head_start).await;
         let sent_at = Instant::now();
         let cause = match probe.await {
@@ -190,7 +191,8 @@ impl<S: LookupSources> Lookup<S> {
             None => FailureCause::TimedOut,
         };
         if !knows_hang {
-            owner_waits.notified().await;
+            // Each further owner may take as long as the first, which is past the client's deadline.
+            let _ = timeout_at(owners_until, owner_waits.notified()).await;
         }
         self.stale(None, cause).await
     }

@@ -248,6 +248,22 @@ fn an_owner_that_fails_late_does_not_restart_the_wait_for_the_registry() {
 }
 
 #[test]
+fn a_second_late_owner_does_not_delay_the_last_known_answer() {
+    let world = World {
+        owners: vec![(Verdict::Silent, 6000); 2],
+        head: (Verdict::Found, 20_000),
+        get: (Verdict::Found, 10),
+        last_known: (true, 1),
+    };
+    let run = world.run(|_| {});
+    assert!(
+        matches!(&run.answer, LookupAnswer::Found(found) if found.stale),
+        "{run:?}"
+    );
+    assert_eq!(run.took.as_millis(), 8001, "{run:?}");
+}
+
+#[test]
 fn a_tag_that_has_not_left_the_queue_is_not_served_from_a_record() {
     let world = World {
         owners: Vec::new(),
