@@ -140,22 +140,26 @@ impl ContentService {
         occasion: ProofOccasion,
     ) -> Result<(), ProofFailure> {
         let parts = self.0.public.parts();
-        let Some(blob) = self.unproved_blob(repository, digest, size) else {
+        let Some(blob) = self.provable_blob(repository, digest, size) else {
             return Ok(());
         };
-        if parts.store.size_of(&digest) == Some(size) {
-            return self
-                .prove_blob(&blob, &parts.store.senders(&digest))
-                .boxed()
-                .await;
-        }
-        if self.private_size_of(&digest) == Some(size) {
-            // Other nodes get private content only with its key, and its proof would take all of its bytes anyway.
+        let is_stored = parts.store.size_of(&digest) == Some(size);
+        // Other nodes get private content only with its key. So it needs a public copy, even if this node has a proof.
+        if !is_stored && self.private_size_of(&digest) == Some(size) {
             return self
                 .fetch(&blob, None)
                 .boxed()
                 .await
                 .or(Err(ProofFailure::Unavailable));
+        }
+        if !self.lacks_proof(&blob) {
+            return Ok(());
+        }
+        if is_stored {
+            return self
+                .prove_blob(&blob, &parts.store.senders(&digest))
+                .boxed()
+                .await;
         }
         // A download names its sender, and the files of a model are not shared with other registries.
         if occasion == ProofOccasion::Pull
@@ -191,7 +195,8 @@ impl ContentService {
         let store = &self.0.public.parts().store;
         if let Some(blob) = store
             .size_of(&digest)
-            .and_then(|size| self.unproved_blob(repository, digest, size))
+            .and_then(|size| self.provable_blob(repository, digest, size))
+            .filter(|blob| self.lacks_proof(blob))
         {
             // The next renewal tries again.
             let _ = self
@@ -202,7 +207,7 @@ impl ContentService {
     }
 
     /// `None` if runtimes need no proof for it, or it is blocked.
-    fn unproved_blob(
+    fn provable_blob(
         &self,
         repository: &Repository,
         digest: Digest,
@@ -213,6 +218,6 @@ impl ContentService {
             ..Descriptor::public(digest, size, Some(repository.clone().into()))
         };
         let is_presumed = self.0.public.parts().store.senders(&digest).is_presumed();
-        (!is_presumed && self.lacks_proof(&blob) && self.check(&blob).is_ok()).then_some(blob)
+        (!is_presumed && self.check(&blob).is_ok()).then_some(blob)
     }
 }
