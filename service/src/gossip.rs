@@ -316,6 +316,9 @@ async fn until(due: Option<Instant>) {
 
 /// Makes members choose differently. No secret depends on it.
 fn random() -> u64 {
+    if let Some(host) = crate::simulation::host() {
+        return host.random();
+    }
     let mut bytes = [0; 8];
     match aws_lc_rs::rand::fill(&mut bytes) {
         Ok(()) => u64::from_be_bytes(bytes),

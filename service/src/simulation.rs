@@ -26,6 +26,8 @@ pub trait SimulatedHost: Debug + Send + Sync {
     /// The start of the process, by the runtime's clock.
     fn started_at(&self) -> Instant;
     fn system_time(&self) -> SystemTime;
+    /// For choices that no secret depends on, so that a test can repeat them.
+    fn random(&self) -> u64;
     fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn SimulatedPort>>;
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn SimulatedStream>>>;
     /// Sends a request to a server outside the cluster. An error means that there is no connection.
