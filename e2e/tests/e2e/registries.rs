@@ -1,6 +1,5 @@
 //! Registries of every kind, and the ways to them.
 
-mod aged;
 mod clouds;
 mod comparison;
 mod environments;

@@ -165,6 +165,36 @@ fn a_registry_that_refuses_all_requests_counts_as_down() {
     });
 }
 
+/// The simulated histories have the other cases of an aged cluster.
+#[test]
+#[ignore = "./test extended: needs faketime"]
+fn renewals_keep_an_image_ready_for_an_outage_days_after_its_pull() {
+    scene::run("off_aged", async |scene| {
+        let mut upstream = TestUpstream::start(scene).await?;
+        let clock = Clock::new(scene, "up")?;
+        let filter = "info,darner_mirror_content::renewals=debug";
+        let settings = up_settings(scene, &upstream)?.set("log.filter", filter);
+        let up = start_with_clock(scene, "up", &settings, &clock).await?;
+        let image = upstream.images.tiny.clone();
+        TestClient::new(&up, NAME)?.pull(&image).await?;
+        let hour = 60 * MINUTE;
+        for renewal in 1..=3 {
+            clock.set_ahead(renewal * 20 * hour)?;
+            wait::until("a renewal", async || {
+                // A process notices the new time only when something wakes it.
+                up.admin("/healthz").await.ok()?;
+                let log = up.output();
+                let renewed = log.lines().filter(|it| it.contains("outcome=Exists"));
+                (renewed.count() >= renewal as usize).then_some(())
+            })
+            .await?;
+        }
+        upstream.off();
+        clock.set_ahead((60 + 17) * hour)?;
+        TestClient::new(&up, NAME)?.pull(&image).await.map(drop)
+    });
+}
+
 #[test]
 #[ignore = "./test extended: needs faketime"]
 fn an_image_that_upstream_has_lost_is_kept_for_a_time() {

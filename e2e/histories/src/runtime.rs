@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::clients::http::{TestClient, WRONG_BYTES};
 use darner_e2e::data::image::{TestBlob, TestImage};
 use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
+use darner_service::clock::system_time;
 
-use super::event::{DrawnName, RuntimeKind};
+use crate::check::WrongContent;
+use crate::client::MirrorClient;
+use crate::event::{DrawnName, RuntimeKind};
 
 /// The default one has no content and no folder.
 #[derive(Default)]
@@ -44,20 +47,14 @@ impl AgingRuntime {
         self.folder.as_deref()
     }
 
+    /// Pulls the image that the name has resolved to.
     pub(super) async fn pull(
         &mut self,
-        client: &TestClient,
+        client: &mut MirrorClient,
         name: DrawnName,
         image: &TestImage,
     ) -> Result<()> {
         let repository = &image.repository;
-        let (client, head) = client.resolve(repository, &reference(name, image)).await?;
-        ensure!(head.status == 200, "HEAD of the manifest: {}", head.status);
-        let (found, expected) = (head.header("docker-content-digest")?, image.digest);
-        ensure!(
-            found == expected.to_string(),
-            "the name resolves to {found}, not {expected}"
-        );
         for (kind, blobs) in [("manifests", &image.manifests), ("blobs", &image.blobs)] {
             for blob in blobs {
                 if self.content.contains(&blob.digest) {
@@ -68,7 +65,7 @@ impl AgingRuntime {
                 let body = || String::from_utf8_lossy(&answer.body);
                 let status = answer.status;
                 ensure!(status == 200, "GET {path}: {status} {}", body());
-                ensure!(blob.digest.matches(&answer.body), "{path}: {WRONG_BYTES}");
+                ensure!(blob.digest.matches(&answer.body), WrongContent(path));
                 self.keep(blob, &answer.body)?;
             }
         }
@@ -108,7 +105,9 @@ impl AgingRuntime {
         self.content.insert(blob.digest);
         if let Some(folder) = self.folder().filter(|_| !self.discards(blob)) {
             let arriving = folder.join("ingest/data");
-            fs::write(&arriving, bytes)?;
+            let mut file = fs::File::create(&arriving)?;
+            file.write_all(bytes)?;
+            file.set_modified(system_time())?;
             fs::rename(
                 arriving,
                 folder.join("blobs/sha256").join(blob.digest.hex()),
@@ -134,14 +133,5 @@ impl AgingRuntime {
         for name in by_tag.into_iter().chain([by_digest]) {
             self.names.insert(name, image.digest);
         }
-    }
-}
-
-/// The last part of the manifest's path.
-pub(super) fn reference(name: DrawnName, image: &TestImage) -> String {
-    if name.is_digest {
-        image.digest.to_string()
-    } else {
-        image.tag.clone()
     }
 }

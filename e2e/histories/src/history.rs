@@ -1,0 +1,720 @@
+//! Draws a history from a seed. Pure.
+//!
+//! A fault needs several events that meet, which even chances seldom bring together. So a history is made of [`EPISODES`]. The
+//! seed decides which it has, their order, their nodes and images, and the time between them.
+
+use std::time::Duration;
+
+use darner_e2e::data::random::SeededRandom;
+use darner_proto::scheduler::MAX_FOUND;
+
+use crate::event::{
+    Access, AgingEvent, COMPANY, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnRepository,
+    DrawnTag, HUB, ImageKind, Login, Member, Opening, Outage, OutageKind, REGISTRIES, RuntimeKind,
+    Topology, Withdrawal,
+};
+use crate::exceptions::COVER;
+use crate::model::{ClusterModel, HOUR, RENEWED_WITHIN};
+
+/// Seeds in a row go through all pairs of these and the [`OPENINGS`].
+const TOPOLOGIES: [Topology; 4] = [
+    Topology::OneSeed,
+    Topology::WithoutSeeds,
+    Topology::TwoSeeds,
+    Topology::WithoutServers,
+];
+const OPENINGS: [Opening; 3] = [Opening::Everywhere, Opening::OnSomeNodes, Opening::Nowhere];
+const MINUTE: Duration = Duration::from_secs(60);
+/// A real clock passes every hour. A jump must leave a round of renewals within `tag_stale`.
+const LONG_STEP: Duration = HOUR.saturating_mul(20);
+const LONG_STEPS: usize = 2;
+/// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds for a ping.
+const STALLS_MS: [u64; 6] = [400, 1100, 1400, 1600, 1700, 1800];
+const CROWD: usize = 3 * MAX_FOUND;
+const EPISODES_PER_HISTORY: usize = 7;
+/// The base layers that any image may have.
+const COMMON_BASES: usize = 2;
+const FIRST_DEPLOYMENTS: usize = 2;
+/// A small store has room for this many.
+const FITTING_FILLERS: usize = 3;
+const FILLERS: usize = FITTING_FILLERS + 2;
+const RUNTIMES: [RuntimeKind; 3] = [
+    RuntimeKind::Containerd,
+    RuntimeKind::DiscardingContainerd,
+    RuntimeKind::Docker,
+];
+/// A hanging token service counts twice. No probe of `/v2/` shows it, so pulls come closest to their deadline.
+const OUTAGES: [OutageKind; 9] = [
+    OutageKind::NoRoute,
+    OutageKind::RefusesEveryone,
+    OutageKind::Limits,
+    OutageKind::Hangs,
+    OutageKind::TokenServiceHangs,
+    OutageKind::TokenServiceHangs,
+    OutageKind::RefusesConnections,
+    OutageKind::TokenServiceFails,
+    OutageKind::Unavailable,
+];
+
+type Episode = fn(&mut AgingDrawing);
+
+const EPISODES: &[Episode] = &[
+    AgingDrawing::deploy_private,
+    AgingDrawing::roll_out_private,
+    AgingDrawing::delete_private_tag,
+    AgingDrawing::share_base_between_private_images,
+    AgingDrawing::forge_manifest,
+    AgingDrawing::deploy,
+    AgingDrawing::deploy_by_digest,
+    AgingDrawing::move_tag,
+    AgingDrawing::roll_out,
+    AgingDrawing::roll_out_beside_disturbance,
+    AgingDrawing::share_base_across_registries,
+    AgingDrawing::share_base_with_private_image,
+    AgingDrawing::fill_store,
+    AgingDrawing::delete_tag,
+    AgingDrawing::delete_image,
+    AgingDrawing::make_private,
+    AgingDrawing::replace_node,
+    AgingDrawing::restart_member,
+    AgingDrawing::replace_seed,
+];
+
+/// What may happen while a registry fails.
+const OUTAGE_EPISODES: &[Episode] = &[
+    |_| {},
+    AgingDrawing::restart_all,
+    AgingDrawing::restart_member,
+    AgingDrawing::replace_seed,
+    AgingDrawing::end_outage_for_a_minute,
+];
+
+#[derive(Debug)]
+pub(super) struct History {
+    pub(super) topology: Topology,
+    pub(super) opening: Opening,
+    pub(super) events: Vec<AgingEvent>,
+}
+
+pub(super) fn draw(seed: u64) -> History {
+    let topology = TOPOLOGIES[(seed % TOPOLOGIES.len() as u64) as usize];
+    let opening = OPENINGS[(seed % OPENINGS.len() as u64) as usize];
+    let mut drawing = AgingDrawing::new(seed, topology, opening);
+    drawing.install();
+    drawing.age();
+    drawing.approach_outage();
+    drawing.fail();
+    drawing.into_history()
+}
+
+/// More nodes than a scheduler names pull a tag within seconds, and only one pulls it after it has moved.
+pub(super) fn crowded(access: Access) -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
+    let old = drawing.push_as(access, None, None);
+    let nodes = Vec::from_iter((0..CROWD).map(|_| drawing.join(RuntimeKind::Docker, Vec::new())));
+    nodes
+        .iter()
+        .for_each(|node| drawing.pull(*node, old.by_tag()));
+    let new = drawing.push(old.tag, None);
+    drawing.pull(nodes[0], new.by_tag());
+    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    // A scheduler names other holders to each node.
+    (0..CROWD / 4).for_each(|_| drawing.on_new_node(AgingEvent::Check));
+    drawing.into_history()
+}
+
+struct AgingDrawing {
+    random: SeededRandom,
+    topology: Topology,
+    opening: Opening,
+    model: ClusterModel,
+    events: Vec<AgingEvent>,
+    /// The tags that may move or be withdrawn. The others keep what their episode has set up until the outage.
+    changing: Vec<DrawnTag>,
+    last_node: usize,
+    /// Repositories, tags, images and bases share one sequence of numbers.
+    last_number: usize,
+}
+
+impl AgingDrawing {
+    fn new(seed: u64, topology: Topology, opening: Opening) -> Self {
+        Self {
+            random: SeededRandom::new("aged", seed),
+            topology,
+            opening,
+            model: ClusterModel::new(topology, opening),
+            events: Vec::new(),
+            changing: Vec::new(),
+            last_node: 0,
+            last_number: COMMON_BASES,
+        }
+    }
+
+    fn into_history(self) -> History {
+        History {
+            topology: self.topology,
+            opening: self.opening,
+            events: self.events,
+        }
+    }
+
+    fn install(&mut self) {
+        let earlier = self.push_to_new_repository(None, None);
+        self.changing.push(earlier.tag);
+        let private = self.push_private(Access::Listed);
+        for runtime in RUNTIMES {
+            let has_images = runtime == RuntimeKind::Containerd;
+            self.join(
+                runtime,
+                if has_images {
+                    vec![earlier, private]
+                } else {
+                    Vec::new()
+                },
+            );
+        }
+        // Only a second public repository shows whether a registry refuses everyone.
+        for _ in 0..2 {
+            let image = self.push_to_new_repository(Some(HUB), None);
+            for node in self.model.nodes.clone().into_iter().skip(1) {
+                self.pull(node, image.by_tag());
+            }
+        }
+        (0..FIRST_DEPLOYMENTS).for_each(|_| self.deploy());
+    }
+
+    fn age(&mut self) {
+        let mut episodes = EPISODES.to_vec();
+        self.random.shuffle(&mut episodes);
+        episodes.truncate(EPISODES_PER_HISTORY);
+        episodes.extend([(|it| it.pass(LONG_STEP)) as Episode; LONG_STEPS]);
+        self.random.shuffle(&mut episodes);
+        episodes.iter().for_each(|episode| episode(self));
+    }
+
+    /// The outage may begin at any time between two renewals, and a member may miss the last one.
+    fn approach_outage(&mut self) {
+        self.pass(RENEWED_WITHIN);
+        if self.random.percent(60) {
+            self.pass(5 * HOUR);
+            let member = self.disturb();
+            self.pass(HOUR);
+            self.add(AgingEvent::Recover(member));
+            if self.random.percent(30) {
+                self.restart_member();
+            }
+            if self.random.percent(70) {
+                self.pass(HOUR);
+            }
+        }
+        // No name is due in this time.
+        let minutes = 1 + self.random.below(4 * 60 + 50) as u32;
+        self.pass(minutes * MINUTE);
+        if self.random.percent(50) {
+            self.random.pick(EPISODES)(self);
+        }
+        let node = self.any_node();
+        self.add(AgingEvent::Check(node));
+    }
+
+    /// The outage changes its kind once, and a new node joins in each part.
+    fn fail(&mut self) {
+        let has_begun = match self.random.below(7) {
+            0 | 1 => self.roll_out_into_outage(),
+            2 => {
+                let (member, outage) = (self.pull_beside_disturbance(), self.outage());
+                self.add(AgingEvent::OutageBegins(outage));
+                self.add(AgingEvent::Recover(member));
+                true
+            }
+            _ if self.topology == Topology::WithoutServers => false,
+            _ => {
+                self.on_new_node(AgingEvent::Forecast);
+                false
+            }
+        };
+        let lasts_in = self.random.below(2);
+        for part in 0..2 {
+            if part > 0 || !has_begun {
+                let outage = self.outage();
+                self.add(AgingEvent::OutageBegins(outage));
+            }
+            if part == lasts_in {
+                let lasts_days = part > 0 && self.random.percent(30);
+                self.pass(if lasts_days {
+                    60 * HOUR
+                } else {
+                    COVER - 5 * MINUTE
+                });
+            }
+            // A node believes a refusal unless it or its seed knows a second public repository.
+            let refuses = self
+                .model
+                .outage
+                .is_some_and(|it| it[0] == OutageKind::RefusesEveryone);
+            if !refuses {
+                self.random.pick(OUTAGE_EPISODES)(self);
+            }
+            let disturbed = (!refuses && self.random.percent(70)).then(|| self.disturb_in_outage());
+            self.on_new_node(AgingEvent::Check);
+            if let Some(member) = disturbed {
+                self.add(AgingEvent::Recover(member));
+            }
+        }
+        // Last, since these pulls copy the images to the node.
+        let node = self.any_node();
+        if self.random.percent(50) {
+            self.add(AgingEvent::Check(node));
+            self.add(AgingEvent::OutageEnds);
+            self.add(AgingEvent::Check(node));
+        }
+    }
+
+    fn outage(&mut self) -> Outage {
+        let is_store_lost = |it: &AgingEvent| {
+            matches!(
+                it,
+                AgingEvent::ReplaceSeed {
+                    keeps_store: false,
+                    ..
+                }
+            )
+        };
+        let seeds_know_hub = !self.model.seeds.is_empty() && !self.events.iter().any(is_store_lost);
+        [seeds_know_hub, false].map(|may_refuse_everyone| match self.random.pick(&OUTAGES) {
+            OutageKind::RefusesEveryone if !may_refuse_everyone => OutageKind::Hangs,
+            other => other,
+        })
+    }
+
+    fn on_new_node(&mut self, event: fn(DrawnNode) -> AgingEvent) {
+        let new = self.join(RuntimeKind::Docker, Vec::new());
+        self.add(event(new));
+        self.add(AgingEvent::Leave(new));
+    }
+
+    /// Returns whether there is a tag to roll out.
+    fn roll_out_into_outage(&mut self) -> bool {
+        let tag = if self.random.percent(30) {
+            let (old, holder) = (self.push_private(Access::Listed), self.any_node());
+            self.pull(holder, old.by_tag());
+            Some(old.tag)
+        } else {
+            self.changing_tag()
+        };
+        let Some(tag) = tag else { return false };
+        let event = AgingEvent::RolloutIntoOutage {
+            image: self.push(tag, None),
+            nodes: self.model.nodes.clone(),
+            requests: self.random.below(20),
+            outage: self.outage(),
+        };
+        self.add(event);
+        true
+    }
+
+    fn end_outage_for_a_minute(&mut self) {
+        if let Some(outage) = self.model.outage {
+            self.add(AgingEvent::OutageEnds);
+            self.pass(MINUTE);
+            self.add(AgingEvent::OutageBegins(outage));
+        }
+    }
+
+    /// A client's deadline is tightest if a slow member adds to the waits for the registry.
+    fn disturb_in_outage(&mut self) -> Member {
+        if self.random.percent(50) {
+            return self.disturb();
+        }
+        let member = self.model.seeds.first().copied();
+        let member = member.unwrap_or_else(|| Member::Mirror(self.any_node()));
+        let stall = Duration::from_millis(self.random.pick(&STALLS_MS[1..]));
+        self.add(AgingEvent::Disturb(member, Disturbance::Slow(stall)));
+        member
+    }
+
+    fn disturb(&mut self) -> Member {
+        let member = self.any_member();
+        let stall = Duration::from_millis(self.random.pick(&STALLS_MS));
+        let slow = Disturbance::Slow(stall);
+        let how = self
+            .random
+            .pick(&[slow, slow, Disturbance::Frozen, Disturbance::Partitioned]);
+        self.add(AgingEvent::Disturb(member, how));
+        member
+    }
+
+    /// A node that reaches the registry serves its client, whatever is wrong with the cluster.
+    fn roll_out_beside_disturbance(&mut self) {
+        let member = self.pull_beside_disturbance();
+        self.add(AgingEvent::Recover(member));
+    }
+
+    /// Returns the member that is still disturbed.
+    fn pull_beside_disturbance(&mut self) -> Member {
+        let member = self.disturb();
+        if self.random.percent(50) {
+            self.pass(MINUTE);
+        }
+        let image = match self.changing_tag() {
+            Some(tag) if self.random.percent(50) => self.push(tag, None),
+            _ => self.push_to_new_repository(None, None),
+        };
+        let mut nodes = self.model.nodes.clone();
+        nodes.retain(|it| {
+            self.model.disturbed.get(&Member::Mirror(*it)) != Some(&Disturbance::Frozen)
+        });
+        let node = self.random.pick(&nodes);
+        self.pull(node, image.by_tag());
+        member
+    }
+
+    /// The runtime does not request the base layer for the second image.
+    fn share_base_between_private_images(&mut self) {
+        let (base, node) = (self.number(), self.any_node());
+        let mut kinds = [Access::Listed, self.any_private_access()];
+        self.random.shuffle(&mut kinds);
+        for access in kinds {
+            let image = self.push_as(access, None, Some(base));
+            self.pull(node, image.by_tag());
+        }
+    }
+
+    /// A user who may push to one repository names another's private layer in a manifest.
+    fn forge_manifest(&mut self) {
+        let (base, node) = (self.number(), self.any_node());
+        let victim = self.push_as(Access::Unlisted, None, Some(base));
+        self.pull(node, victim.by_tag());
+        let repository = DrawnRepository {
+            access: self.random.pick(&[Access::Public, Access::Listed]),
+            ..self.new_repository(Some(victim.repository().registry))
+        };
+        let forged = DrawnImage {
+            tag: self.new_tag(repository),
+            number: self.number(),
+            base,
+            kind: ImageKind::Forged,
+        };
+        self.add(AgingEvent::Push(forged));
+        self.pull(node, forged.by_tag());
+    }
+
+    /// A client without access is refused, although other nodes hold the image.
+    fn deploy_private(&mut self) {
+        let access = self.any_private_access();
+        let (image, holder, other) = (self.push_private(access), self.any_node(), self.any_node());
+        self.pull(holder, image.by_tag());
+        let login = self.random.pick(&[Login::Anonymous, Login::Stranger]);
+        self.add(AgingEvent::RefusedPull(other, image.by_tag(), login));
+    }
+
+    fn roll_out_private(&mut self) {
+        let (old, holder, next) = (
+            self.push_private(Access::Listed),
+            self.any_node(),
+            self.any_node(),
+        );
+        self.pull(holder, old.by_tag());
+        if self.random.percent(50) {
+            self.pass(MINUTE);
+        }
+        let new = self.push(old.tag, Some(old.base));
+        self.pull(next, new.by_tag());
+    }
+
+    /// The node that meets the deletion may never have had the image.
+    fn delete_private_tag(&mut self) {
+        let (image, holder, witness) = (
+            self.push_private(Access::Listed),
+            self.any_node(),
+            self.any_node(),
+        );
+        self.pull(holder, image.by_tag());
+        self.add(AgingEvent::Withdraw(Withdrawal::DeleteTag(image.tag)));
+        self.add(AgingEvent::RefusedPull(
+            witness,
+            image.by_tag(),
+            Login::Member,
+        ));
+    }
+
+    /// Its base is one of its own, or that of public images. Before the install, a node proves only those of its own images.
+    fn push_private(&mut self, access: Access) -> DrawnImage {
+        let has_own_base = self.model.nodes.is_empty() || self.random.percent(50);
+        let base = has_own_base.then(|| self.number());
+        self.push_as(access, None, base)
+    }
+
+    fn any_private_access(&mut self) -> Access {
+        self.random.pick(&[Access::Listed, Access::Unlisted])
+    }
+
+    fn deploy(&mut self) {
+        let image = match self.changing_tag() {
+            Some(other) if self.random.percent(30) => {
+                let tag = self.new_tag(other.repository);
+                self.push(tag, None)
+            }
+            _ => self.push_to_new_repository(None, None),
+        };
+        self.changing.push(image.tag);
+        self.pull_on_some_nodes(image.by_tag());
+    }
+
+    fn deploy_by_digest(&mut self) {
+        let image = self.push_to_new_repository(None, None);
+        self.pull_on_some_nodes(image.by_digest());
+    }
+
+    fn move_tag(&mut self) {
+        if let Some(tag) = self.changing_tag() {
+            self.push(tag, None);
+        }
+    }
+
+    /// One node pulls a tag that has moved. Other nodes may keep the old image.
+    fn roll_out(&mut self) {
+        if let Some(tag) = self.changing_tag() {
+            let (image, node) = (self.push(tag, None), self.any_node());
+            self.pull(node, image.by_tag());
+        }
+    }
+
+    /// A runtime does not request the base layer again, so the second registry never sends it for a pull.
+    fn share_base_across_registries(&mut self) {
+        let (base, mut registries) = (self.number(), [HUB, COMPANY]);
+        self.random.shuffle(&mut registries);
+        let images = registries.map(|it| self.push_to_new_repository(Some(it), Some(base)));
+        let runtime = self.random.pick(&RUNTIMES);
+        let passing = self.join(runtime, Vec::new());
+        let has_other_holder = self.model.seeds.is_empty() || self.random.percent(50);
+        let staying = self.model.nodes[self.random.below(RUNTIMES.len())];
+        for node in [passing]
+            .into_iter()
+            .chain(has_other_holder.then_some(staying))
+        {
+            for image in images {
+                self.pull(node, image.by_tag());
+            }
+        }
+        self.pass(HOUR);
+        self.add(AgingEvent::Leave(passing));
+    }
+
+    fn share_base_with_private_image(&mut self) {
+        let (base, node, other) = (self.number(), self.any_node(), self.any_node());
+        let registry = self.random.percent(50).then_some(COMPANY);
+        let mut pulls = vec![(node, Access::Public), (node, self.any_private_access())];
+        self.random.shuffle(&mut pulls);
+        // The node may know the layer as public before it has any bytes of it.
+        if self.random.percent(50) {
+            pulls.insert(0, (other, Access::Public));
+        }
+        for (node, access) in pulls {
+            let image = self.push_as(access, registry, Some(base));
+            self.pull(node, image.by_tag());
+        }
+    }
+
+    /// A small store has the only copy of an image that containerd still has, and then overflows.
+    fn fill_store(&mut self) {
+        let mut nodes = self.model.nodes.iter().copied();
+        let Some(node) = nodes.find(|it| it.runtime == RuntimeKind::DiscardingContainerd) else {
+            return;
+        };
+        let running = self.push_to_new_repository(None, None);
+        self.pull(node, running.by_tag());
+        let repository = self.new_repository(None);
+        // One at a time, since running downloads may evict anything.
+        for index in 0..FILLERS {
+            // A store passes content through, if it would have to evict what was just pulled.
+            if index % FITTING_FILLERS == 0 {
+                self.pass(HOUR);
+            }
+            let filler = DrawnImage {
+                tag: self.new_tag(repository),
+                number: self.number(),
+                base: 0,
+                kind: ImageKind::Filler,
+            };
+            self.add(AgingEvent::Push(filler));
+            self.pull(node, filler.by_tag());
+        }
+        self.add(AgingEvent::StoreOverflows(node));
+    }
+
+    fn delete_tag(&mut self) {
+        if let Some(tag) = self.changing_tag() {
+            self.withdraw(Withdrawal::DeleteTag(tag), tag);
+        }
+    }
+
+    fn make_private(&mut self) {
+        if let Some(tag) = self.changing_tag() {
+            self.withdraw(Withdrawal::MakePrivate(tag.repository), tag);
+        }
+    }
+
+    /// The tag may have moved on, as when a registry removes untagged images.
+    fn delete_image(&mut self) {
+        let tag = self.changing_tag();
+        if let Some(image) = tag.and_then(|tag| self.model.last_named(tag)) {
+            self.changing.retain(|tag| *tag != image.tag);
+            self.add(AgingEvent::Withdraw(Withdrawal::DeleteImage(image)));
+        }
+    }
+
+    fn withdraw(&mut self, withdrawal: Withdrawal, tag: DrawnTag) {
+        self.add(AgingEvent::Withdraw(withdrawal));
+        let Some(name) = self.model.last_named(tag).map(|image| image.by_tag()) else {
+            return;
+        };
+        let holders = self.model.holders(name);
+        if !holders.is_empty() && self.random.percent(50) {
+            let node = self.random.pick(&holders);
+            self.add(AgingEvent::RefusedPull(node, name, Login::Anonymous));
+        }
+    }
+
+    /// Some of the old node's workloads move to the new one.
+    fn replace_node(&mut self) {
+        let old = self.any_node();
+        let new = self.join(old.runtime, Vec::new());
+        for image in Vec::from_iter(self.model.pushed.values().copied()) {
+            let name = image.by_tag();
+            let was_running =
+                self.model.holders(name).contains(&old) && image.kind == ImageKind::Ordinary;
+            if was_running && !self.model.is_withdrawn(name) && self.random.percent(60) {
+                self.pull(new, name);
+            }
+        }
+        self.add(AgingEvent::Leave(old));
+    }
+
+    fn restart_member(&mut self) {
+        if self.topology != Topology::WithoutServers && self.random.percent(20) {
+            return self.add(AgingEvent::RestartScheduler);
+        }
+        let member = self.any_member();
+        self.add(AgingEvent::Restart(vec![member]));
+    }
+
+    fn replace_seed(&mut self) {
+        if !self.model.seeds.is_empty() {
+            let number = 1 + self.random.below(self.model.seeds.len());
+            let keeps_store = self.random.percent(50);
+            self.add(AgingEvent::ReplaceSeed {
+                number,
+                keeps_store,
+            });
+        }
+    }
+
+    fn restart_all(&mut self) {
+        let mirrors = self.model.nodes.iter().copied().map(Member::Mirror);
+        let members = self.model.seeds.iter().copied().chain(mirrors);
+        self.add(AgingEvent::Restart(members.collect()));
+    }
+
+    fn pass(&mut self, time: Duration) {
+        self.add(AgingEvent::TimePasses(time));
+    }
+
+    fn pull(&mut self, node: DrawnNode, name: DrawnName) {
+        self.add(AgingEvent::Pull(node, name, name.repository().login()));
+    }
+
+    fn pull_on_some_nodes(&mut self, name: DrawnName) {
+        let mut nodes = self.model.nodes.clone();
+        self.random.shuffle(&mut nodes);
+        for node in nodes.into_iter().take(1 + self.random.below(2)) {
+            self.pull(node, name);
+        }
+    }
+
+    fn join(&mut self, runtime: RuntimeKind, images: Vec<DrawnImage>) -> DrawnNode {
+        self.last_node += 1;
+        let number = self.last_node;
+        let node = DrawnNode { number, runtime };
+        self.add(AgingEvent::Join(node, images));
+        node
+    }
+
+    /// With `None`, the registry or the base is drawn.
+    fn push_to_new_repository(
+        &mut self,
+        registry: Option<&'static str>,
+        base: Option<usize>,
+    ) -> DrawnImage {
+        self.push_as(Access::Public, registry, base)
+    }
+
+    fn push_as(
+        &mut self,
+        access: Access,
+        registry: Option<&'static str>,
+        base: Option<usize>,
+    ) -> DrawnImage {
+        let repository = DrawnRepository {
+            access,
+            ..self.new_repository(registry)
+        };
+        let tag = self.new_tag(repository);
+        self.push(tag, base)
+    }
+
+    fn push(&mut self, tag: DrawnTag, base: Option<usize>) -> DrawnImage {
+        let image = DrawnImage {
+            tag,
+            number: self.number(),
+            base: base.unwrap_or_else(|| self.random.below(COMMON_BASES)),
+            kind: ImageKind::Ordinary,
+        };
+        self.add(AgingEvent::Push(image));
+        image
+    }
+
+    fn new_repository(&mut self, registry: Option<&'static str>) -> DrawnRepository {
+        DrawnRepository {
+            registry: registry.unwrap_or_else(|| self.random.pick(&REGISTRIES)),
+            number: self.number(),
+            access: Access::Public,
+        }
+    }
+
+    fn new_tag(&self, repository: DrawnRepository) -> DrawnTag {
+        let tags = self.model.pushed.keys();
+        let number = 1 + tags.filter(|tag| tag.repository == repository).count();
+        DrawnTag { repository, number }
+    }
+
+    /// One that anonymous clients can still pull.
+    fn changing_tag(&mut self) -> Option<DrawnTag> {
+        let model = &self.model;
+        self.changing
+            .retain(|tag| !model.is_withdrawn(model.pushed[tag].by_tag()));
+        (!self.changing.is_empty()).then(|| self.random.pick(&self.changing))
+    }
+
+    /// A seed is drawn as often as all mirrors together.
+    fn any_member(&mut self) -> Member {
+        if !self.model.seeds.is_empty() && self.random.percent(50) {
+            return self.random.pick(&self.model.seeds);
+        }
+        Member::Mirror(self.any_node())
+    }
+
+    fn any_node(&mut self) -> DrawnNode {
+        self.random.pick(&self.model.nodes)
+    }
+
+    fn number(&mut self) -> usize {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn add(&mut self, event: AgingEvent) {
+        self.model.apply(&event);
+        self.events.push(event);
+    }
+}

@@ -1,0 +1,115 @@
+//! Random histories of a whole cluster, in one process and on a simulated clock.
+//!
+//! A seed draws a [`history`]: nodes pull, come and go for some days, and then the registries fail. [`replay`] carries it out
+//! on the real code of mirrors, seeds, schedulers and gossip, in a [`simulation`]. The [`model`] states what clients must get
+//! and must not get, and [`exceptions`] lists where Darner falls short of that. The forecast of `darner images --outage` must
+//! agree with both.
+//!
+//! A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each name and holder, seeds included. Each
+//! refusal may cost a probe. The round that finds a withdrawal may cost more.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `DARNER_HISTORY_COUNT`, `DARNER_FIRST_HISTORY` | how many seeds run, and the first of them |
+//! | `DARNER_RANDOM_SEED` | runs one seed alone |
+//! | `DARNER_HISTORY_LOG` | prints the events, and the nodes' logs with this filter, such as `darner=debug` |
+//!
+//! A seed fixes the events and the clock. It does not fix the order of tasks within a millisecond.
+
+mod check;
+mod client;
+mod event;
+mod exceptions;
+mod forecast;
+mod history;
+mod model;
+mod nodes;
+mod registry;
+mod replay;
+mod report;
+mod runtime;
+mod simulation;
+
+use std::collections::BTreeMap;
+use std::panic::catch_unwind;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use anyhow::{Result, anyhow, ensure};
+use darner_e2e::machine::number_setting;
+
+use exceptions::KnownException;
+
+/// The binary's allocator, which is faster than the system's.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// As many as two cores run in half a minute.
+const DEFAULT_COUNT: u64 = 6;
+
+#[test]
+fn random_histories_keep_the_promises() -> Result<()> {
+    let seeds = match number_setting("DARNER_RANDOM_SEED")? {
+        Some(seed) => seed..seed + 1,
+        None => {
+            let first = number_setting("DARNER_FIRST_HISTORY")?.unwrap_or(0);
+            first..first + number_setting("DARNER_HISTORY_COUNT")?.unwrap_or(DEFAULT_COUNT)
+        }
+    };
+    ensure!(!seeds.is_empty(), "DARNER_HISTORY_COUNT must be at least 1");
+    // A long run goes on after a failure, so that it shows all of them.
+    let next = AtomicU64::new(seeds.start);
+    let work = || {
+        let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        Vec::from_iter(
+            taken
+                .take_while(|it| seeds.contains(it))
+                .map(|it| (it, run_seed(it))),
+        )
+    };
+    let cores = thread::available_parallelism()?.get();
+    let outcomes: BTreeMap<_, _> = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..cores).map(|_| scope.spawn(work)));
+        let ended = threads
+            .into_iter()
+            .map(|it| it.join().expect("each seed catches its panic"));
+        ended.flatten().collect()
+    });
+    let mut excused = BTreeMap::<_, usize>::new();
+    for exception in outcomes.values().flatten().flatten() {
+        *excused.entry(exception).or_default() += 1;
+    }
+    println!("seeds {seeds:?}; pulls that a known exception has excused: {excused:?}");
+    let failed = Vec::from_iter(outcomes.iter().filter(|it| it.1.is_none()).map(|it| it.0));
+    ensure!(
+        failed.is_empty(),
+        "these seeds have failed: {failed:?}. To repeat one: DARNER_RANDOM_SEED={} ./test histories",
+        failed[0]
+    );
+    Ok(())
+}
+
+#[test]
+fn a_private_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> {
+    report::run(&history::crowded(event::Access::Listed)).map(drop)
+}
+
+#[test]
+#[ignore = "./test all: shows only that the exception is still needed"]
+fn a_public_tag_may_resolve_to_an_earlier_image_among_many_holders() -> Result<()> {
+    let excused = report::run(&history::crowded(event::Access::Public))?;
+    ensure!(
+        excused.contains(&KnownException::ManyHolders),
+        "{excused:?}"
+    );
+    Ok(())
+}
+
+/// `None` after a failure, which is printed at once.
+fn run_seed(seed: u64) -> Option<Vec<KnownException>> {
+    let outcome = catch_unwind(|| report::run(&history::draw(seed)));
+    let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the history has panicked")));
+    outcome
+        .inspect_err(|error| println!("seed {seed}: {error:#}\n"))
+        .ok()
+}

@@ -1,0 +1,194 @@
+//! Mock registries that demand tokens, as Docker Hub does, and have every kind of outage.
+
+use std::collections::HashSet;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use darner_mock::{InjectedFault, MockRequest, MockResponse, RegistryContent};
+use futures_util::future::BoxFuture;
+use http::header::{CONTENT_LENGTH, HOST};
+use http::{HeaderValue, Request, Response, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::event::{Access, DrawnRepository, Login, Outage, OutageKind, REGISTRIES};
+use crate::simulation::OutsideServers;
+
+const MEMBER_TOKEN: &str = "token-of-a-member";
+const STRANGER_TOKEN: &str = "token-of-a-stranger";
+const ANONYMOUS_TOKEN: &str = "token-without-an-account";
+const TOKEN_PATH: &str = "/token";
+/// The time of a request to a registry in the same region.
+const LATENCY: Duration = Duration::from_millis(2);
+
+/// In the order of [`REGISTRIES`].
+#[derive(Default)]
+pub(super) struct Registries {
+    contents: [RegistryContent; 2],
+    states: Mutex<[FailingState; 2]>,
+    /// An outage, and the number of requests that are answered before it.
+    coming: Mutex<Option<(Outage, usize)>>,
+}
+
+#[derive(Default)]
+struct FailingState {
+    private: HashSet<String>,
+    outage: Option<OutageKind>,
+    requests: Vec<MockRequest>,
+}
+
+impl Login {
+    pub(super) fn token(self) -> Option<&'static str> {
+        match self {
+            Self::Anonymous => None,
+            Self::Member => Some(MEMBER_TOKEN),
+            Self::Stranger => Some(STRANGER_TOKEN),
+        }
+    }
+}
+
+fn position(registry: &str) -> Option<usize> {
+    REGISTRIES.iter().position(|it| *it == registry)
+}
+
+fn position_of(repository: DrawnRepository) -> usize {
+    position(repository.registry).expect("a repository is in one of the registries")
+}
+
+impl Registries {
+    /// Creates the repository if it is new.
+    pub(super) fn content(&self, repository: DrawnRepository) -> &RegistryContent {
+        if repository.access != Access::Public {
+            self.make_private(repository);
+        }
+        &self.contents[position_of(repository)]
+    }
+
+    pub(super) fn make_private(&self, repository: DrawnRepository) {
+        let state = &mut self.states.lock()[position_of(repository)];
+        state.private.insert(repository.name());
+    }
+
+    /// The requests since [`Registries::forget_requests`], without those that only fetch a challenge.
+    pub(super) fn requests_about(&self, repository: DrawnRepository) -> Vec<MockRequest> {
+        let (states, name) = (self.states.lock(), repository.name());
+        let requests = states[position_of(repository)]
+            .requests
+            .iter()
+            .filter(|it| {
+                repository_of(it) == Some(&name) && !it.header("authorization").is_empty()
+            });
+        requests.cloned().collect()
+    }
+
+    pub(super) fn forget_requests(&self) {
+        for state in &mut *self.states.lock() {
+            state.requests.clear();
+        }
+    }
+
+    /// A request that already hangs is never answered.
+    pub(super) fn set_outage(&self, outage: Option<Outage>) {
+        *self.coming.lock() = None;
+        for (position, state) in self.states.lock().iter_mut().enumerate() {
+            state.outage = outage.map(|kinds| kinds[position]);
+        }
+    }
+
+    pub(super) fn fail_after(&self, requests: usize, outage: Outage) {
+        *self.coming.lock() = Some((outage, requests));
+    }
+
+    fn receive(&self, request: Request<Bytes>) -> io::Result<MockResponse> {
+        let coming = *self.coming.lock();
+        match coming {
+            Some((outage, 0)) => self.set_outage(Some(outage)),
+            Some((outage, left)) => self.fail_after(left - 1, outage),
+            None => {}
+        }
+        let (mut head, body) = request.into_parts();
+        let host = head.uri.host().unwrap_or_default();
+        let position = position(host).ok_or(io::ErrorKind::HostUnreachable)?;
+        let state = &mut self.states.lock()[position];
+        if state.outage == Some(OutageKind::RefusesConnections) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        head.headers
+            .insert(HOST, HeaderValue::from_static(REGISTRIES[position]));
+        let request = MockRequest {
+            method: head.method,
+            path: head.uri.path().to_owned(),
+            query: head.uri.query().unwrap_or_default().to_owned(),
+            headers: head.headers,
+            body,
+            before: state.requests.len(),
+        };
+        let mut response = state.respond(&self.contents[position], &request);
+        let length = response.body.len().into();
+        response.headers.entry(CONTENT_LENGTH).or_insert(length);
+        if request.is_head() {
+            response.body.clear();
+        }
+        tracing::debug!(host, method = %request.method, request.path, response.status, ?response.after);
+        state.requests.push(request);
+        Ok(response)
+    }
+}
+
+impl OutsideServers for Registries {
+    fn respond(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Bytes>>> {
+        Box::pin(async move {
+            let mock = self.receive(request)?;
+            sleep(mock.after.max(LATENCY)).await;
+            let mut response = Response::new(mock.body);
+            *response.status_mut() = StatusCode::from_u16(mock.status).map_err(io::Error::other)?;
+            *response.headers_mut() = mock.headers;
+            Ok(response)
+        })
+    }
+}
+
+impl FailingState {
+    fn respond(&self, content: &RegistryContent, request: &MockRequest) -> MockResponse {
+        let silence = || MockResponse::new(200, "").with_fault(Some(InjectedFault::Silent));
+        match (self.outage, request.path == TOKEN_PATH) {
+            (Some(OutageKind::Unavailable | OutageKind::RefusesConnections), _)
+            | (Some(OutageKind::TokenServiceFails), true) => MockResponse::refusal(503),
+            (Some(OutageKind::Hangs), _) | (Some(OutageKind::TokenServiceHangs), true) => silence(),
+            (Some(OutageKind::NoRoute), _) => {
+                MockResponse::typed(404, "text/plain", "404 page not found\n")
+            }
+            (_, true) => {
+                let token = format!(r#"{{"token":"{ANONYMOUS_TOKEN}","expires_in":300}}"#);
+                MockResponse::typed(200, "application/json", token)
+            }
+            (None, false) if self.admits(request) => content.respond(request),
+            (Some(OutageKind::Limits), false) if repository_of(request).is_some() => {
+                MockResponse::refusal(429)
+            }
+            (_, false) => challenge(request),
+        }
+    }
+
+    fn admits(&self, request: &MockRequest) -> bool {
+        let is_private = repository_of(request).is_some_and(|it| self.private.contains(it));
+        let token = request.header("authorization").strip_prefix("Bearer ");
+        token == Some(MEMBER_TOKEN)
+            || matches!(token, Some(ANONYMOUS_TOKEN | STRANGER_TOKEN)) && !is_private
+    }
+}
+
+fn repository_of(request: &MockRequest) -> Option<&str> {
+    let path = request.path.strip_prefix("/v2/")?;
+    let parts = path.split_once("/manifests/");
+    Some(parts.or_else(|| path.split_once("/blobs/"))?.0)
+}
+
+fn challenge(request: &MockRequest) -> MockResponse {
+    let host = request.header("host");
+    let scope = repository_of(request).map(|it| format!(r#",scope="repository:{it}:pull""#));
+    let scope = scope.unwrap_or_default();
+    let challenge = format!(r#"Bearer realm="https://{host}{TOKEN_PATH}",service="aged"{scope}"#);
+    MockResponse::refusal(401).with("www-authenticate", challenge)
+}
