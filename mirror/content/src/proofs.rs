@@ -44,7 +44,7 @@ use crate::unstored::into_chunks;
 use crate::{
     CallerKind, ContentBody, ContentService, Descriptor, Freshness, OpenError, ResolveError,
 };
-use excerpts::{ExcerptCache, ExcerptHash, ExcerptRequest, ProofFailure};
+use excerpts::{Excerpt, ExcerptCache, ExcerptHash, ExcerptRequest, ProofFailure};
 
 /// How long a runtime waits for the proof of presumed content.
 const PRESUMED_WAIT: Duration = Duration::from_millis(1500);
@@ -339,14 +339,13 @@ impl ContentService {
             self.0.public.running(&digest),
             store.size_of(&digest) == Some(blob.size),
         );
-        if !self.is_proved_at_holders(repository, &digest).await {
-            let request = ExcerptRequest {
-                repository: repository.clone(),
-                digest,
-                size: blob.size,
-                is_whole: senders.is_empty() || self.is_confidential(&digest),
-            };
-            let excerpt = self.excerpt_for_cluster(&request).await?;
+        let request = ExcerptRequest {
+            repository: repository.clone(),
+            digest,
+            size: blob.size,
+            is_whole: senders.is_empty() || self.is_confidential(&digest),
+        };
+        if let Some(excerpt) = self.excerpt_unless_proved(&request).boxed().await? {
             let range = request.range_at(excerpt.offset);
             // A whole blob has matched its digest.
             if range != (0..blob.size)
@@ -393,9 +392,40 @@ impl ContentService {
             || self.private_size_of(digest).is_some()
     }
 
+    /// `None` if another node has the proof. In an outage a slow holder may have the only one, so its answer counts
+    /// for as long as the registry has given none.
+    async fn excerpt_unless_proved(
+        &self,
+        request: &ExcerptRequest,
+    ) -> Result<Option<Excerpt>, ProofFailure> {
+        let is_proved = self
+            .ask_holders_for_proof(&request.repository, &request.digest)
+            .shared();
+        if timeout(timeouts::HOLDER_QUERY, is_proved.clone()).await == Ok(true) {
+            return Ok(None);
+        }
+        let excerpt = tokio::select! {
+            true = is_proved.clone() => return Ok(None),
+            excerpt = self.excerpt_for_cluster(request) => excerpt,
+        };
+        match excerpt {
+            Err(ProofFailure::Unavailable) if is_proved.await => Ok(None),
+            excerpt => excerpt.map(Some),
+        }
+    }
+
     async fn is_proved_at_holders(&self, repository: &Repository, digest: &Digest) -> bool {
+        let search = self.ask_holders_for_proof(repository, digest);
+        timeout(timeouts::HOLDER_QUERY, search).await == Ok(true)
+    }
+
+    fn ask_holders_for_proof<'a>(
+        &'a self,
+        repository: &'a Repository,
+        digest: &'a Digest,
+    ) -> BoxFuture<'a, bool> {
         let parts = self.0.public.parts();
-        let search = async {
+        Box::pin(async move {
             let key = repository_key(repository);
             let (of_content, of_records) =
                 tokio::join!(parts.swarm.find(digest), parts.swarm.find(&key));
@@ -416,10 +446,7 @@ impl ContentService {
                 }
             }
             false
-        };
-        timeout(timeouts::HOLDER_QUERY, search)
-            .await
-            .unwrap_or(false)
+        })
     }
 
     async fn hash_of_held(&self, blob: &Descriptor, range: Range<u64>) -> Option<ExcerptHash> {
