@@ -1,13 +1,14 @@
-//! The cases in which Darner is known to fail a pull that the [model](crate::model) promises. Pure.
+//! The cases in which Darner is known to break a promise of the [model](crate::model). Pure.
 //!
-//! An exception excuses only a failed pull, or an earlier image of the same tag. None excuses private or withdrawn content.
+//! An exception excuses a failed pull, an earlier image of the same tag, or the form of a refusal. None excuses serving private
+//! or withdrawn content.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darner_proto::scheduler::MAX_FOUND;
 
-use crate::event::{Access, AgingEvent, DrawnName, DrawnNode, DrawnTag, Member};
+use crate::event::{Access, AgingEvent, DrawnName, DrawnNode, DrawnTag, Member, OutageKind};
 use crate::model::{ClusterModel, HOUR};
 
 /// The shortest cover that the README promises.
@@ -27,6 +28,14 @@ pub(super) enum KnownException {
     BaseOfUnlistedImage,
     /// Without seeds, a node asks only eight of a public tag's holders, and those may all have an earlier image.
     ManyHolders,
+    /// Behind a gateway without a route, the first request for held private content gets 503, and other requests 404.
+    GatewayShowsHeld,
+}
+
+/// For a refusal that differs from that of an unknown digest.
+pub(super) fn excuse_refusal(model: &ClusterModel, name: DrawnName) -> Option<KnownException> {
+    let has_no_route = model.failure(name.repository()) == Some(OutageKind::NoRoute);
+    has_no_route.then_some(KnownException::GatewayShowsHeld)
 }
 
 /// Follows a history for what the exceptions depend on.

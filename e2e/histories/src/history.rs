@@ -380,7 +380,7 @@ impl AgingDrawing {
         }
     }
 
-    /// A user who may push to one repository names another's private layer in a manifest.
+    /// A manifest in one repository names a private layer of another.
     fn forge_manifest(&mut self) {
         let (base, node) = (self.number(), self.any_node());
         let victim = self.push_as(Access::Unlisted, None, Some(base));

@@ -15,7 +15,7 @@ use crate::event::{
     AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind, Login, Member,
     Opening, Outage, OutageKind, Topology, Withdrawal,
 };
-use crate::exceptions::{ExceptionFacts, KnownException};
+use crate::exceptions::{ExceptionFacts, KnownException, excuse_refusal};
 use crate::forecast;
 use crate::model::{ClusterModel, Expectation};
 use crate::nodes::{AgingNodes, SMALL_STORE};
@@ -368,8 +368,12 @@ impl HistoryReplay {
                 && self.model.disturbed.is_empty()
         };
         let compared = withheld.iter().rfind(is_comparable);
-        let revealed =
-            compared.and_then(|it| self.nodes.simulation.run(clients.compare_refusals(*it)));
+        let revealed = compared.and_then(|it| {
+            Some((
+                *it,
+                self.nodes.simulation.run(clients.compare_refusals(*it))?,
+            ))
+        });
         // The first pull on a node waits longest for a hanging registry. Other requests would show the hang sooner.
         let waits_longest = |(name, _): &(DrawnName, _)| {
             let hangs = self
@@ -392,7 +396,12 @@ impl HistoryReplay {
                 clients.check_closed(&self.model, &withheld)
             )
         });
-        violations.extend(revealed);
+        if let Some((name, violation)) = revealed {
+            match excuse_refusal(&self.model, name) {
+                Some(exception) => self.excused.push(exception),
+                None => violations.push(violation),
+            }
+        }
         for (name, error) in first_failures.into_iter().chain(failures) {
             let is_wrong = error.is::<WrongContent>();
             match self.facts.excuse(&self.model, name).filter(|_| !is_wrong) {
