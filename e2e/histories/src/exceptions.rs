@@ -30,6 +30,8 @@ pub(super) enum KnownException {
     ManyHolders,
     /// Behind a gateway without a route, the first request for held private content gets 503, and other requests 404.
     GatewayShowsHeld,
+    /// A public image's base layer came from another registry, and the outage began while its proof waited for a stalled node.
+    UnprovedBase,
 }
 
 /// For a refusal that differs from that of an unknown digest.
@@ -46,6 +48,8 @@ pub(super) struct ExceptionFacts {
     has_empty_seed: bool,
     /// The tags that were pulled while the node and a seed could not reach each other, until they can with a working registry.
     unheard: BTreeSet<DrawnTag>,
+    /// The tags that were pulled beside a stalled member, until time passes with a working registry.
+    unproved: BTreeSet<DrawnTag>,
 }
 
 impl ExceptionFacts {
@@ -60,8 +64,15 @@ impl ExceptionFacts {
                     if !model.seeds.iter().all(is_heard) {
                         self.unheard.insert(name.image.tag);
                     }
+                    if !model.disturbed.is_empty() {
+                        self.unproved.insert(name.image.tag);
+                    }
                 }
-                AgingEvent::Recover(_) => self.unheard.clear(),
+                AgingEvent::Recover(_) => {
+                    self.unheard.clear();
+                    self.unproved.clear();
+                }
+                AgingEvent::TimePasses(_) => self.unproved.clear(),
                 _ => {}
             }
             return;
@@ -82,12 +93,19 @@ impl ExceptionFacts {
             let holders = images.iter().flat_map(|it| model.holders(it.by_tag()));
             images.len() > 1 && BTreeSet::from_iter(holders).len() > MAX_FOUND
         };
-        let has_closed_base = |node: &DrawnNode| {
+        let origin_of_base = |node: &DrawnNode| {
             let mut pulls = model.pulls.iter();
             let first = pulls.find(|(by, it)| by == node && it.image.base == name.image.base);
-            first.is_some_and(|(_, origin)| match origin.repository().access {
+            first.map(|(_, origin)| *origin)
+        };
+        let has_foreign_base = |node: &DrawnNode| {
+            origin_of_base(node)
+                .is_some_and(|origin| origin.repository().registry != name.repository().registry)
+        };
+        let has_closed_base = |node: &DrawnNode| {
+            origin_of_base(node).is_some_and(|origin| match origin.repository().access {
                 Access::Public => model.is_withdrawn(origin.image.by_digest()),
-                Access::Listed => origin.repository().registry != name.repository().registry,
+                Access::Listed => has_foreign_base(node),
                 Access::Unlisted => true,
             })
         };
@@ -103,6 +121,11 @@ impl ExceptionFacts {
             Some(KnownException::BaseOfUnlistedImage)
         } else if is_public && is_tag && model.seeds.is_empty() && has_many_holders() {
             Some(KnownException::ManyHolders)
+        } else if is_public
+            && self.unproved.contains(&name.image.tag)
+            && givers.iter().all(has_foreign_base)
+        {
+            Some(KnownException::UnprovedBase)
         } else {
             None
         }
