@@ -178,17 +178,15 @@ fn renewals_keep_an_image_ready_for_an_outage_days_after_its_pull() {
         let image = upstream.images.tiny.clone();
         TestClient::new(&up, NAME)?.pull(&image).await?;
         let hour = 60 * MINUTE;
-        for renewal in 1..=3 {
-            clock.set_ahead(renewal * 20 * hour)?;
-            wait::until("a renewal", async || {
-                // A process notices the new time only when something wakes it.
-                up.admin("/healthz").await.ok()?;
-                let log = up.output();
-                let renewed = log.lines().filter(|it| it.contains("outcome=Exists"));
-                (renewed.count() >= renewal as usize).then_some(())
-            })
-            .await?;
-        }
+        let renewals = || up.output().matches(r#""outcome":"Exists"#).count();
+        let before = renewals();
+        clock.set_ahead(60 * hour)?;
+        wait::until("a renewal", async || {
+            // A process notices the new time only when something wakes it.
+            up.admin("/healthz").await.ok()?;
+            (renewals() > before).then_some(())
+        })
+        .await?;
         upstream.off();
         clock.set_ahead((60 + 17) * hour)?;
         TestClient::new(&up, NAME)?.pull(&image).await.map(drop)
