@@ -67,7 +67,7 @@ struct KnownWithdrawal {
     at: Duration,
     /// From this time on it counts without a witness.
     counts_at: Option<Duration>,
-    /// The nodes whose pull or renewal the registry has refused, while all members could hear of it.
+    /// The nodes whose pull or renewal the registry has refused, while all members were reachable.
     witnesses: BTreeSet<DrawnNode>,
 }
 

@@ -45,7 +45,7 @@ impl ContentService {
                 let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
                 let mut owners = self.0.public.parts().swarm.watch_owners();
                 sleep(FIRST_ROUND_AFTER).await;
-                // A round for the seeds does not move it, or all nodes would renew at the same time from then on.
+                // A new seed starts a round on all nodes at once. That round leaves this time alone, so regular rounds stay apart.
                 let mut regular_at = Instant::now();
                 loop {
                     owners.mark_unchanged();

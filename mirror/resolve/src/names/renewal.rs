@@ -102,8 +102,8 @@ impl Resolver {
         })
     }
 
-    /// The seed whose record of a tag other nodes would get in an outage now; `None` if that is this node. Any holder may
-    /// answer for a digest.
+    /// The seed from which other nodes would get the tag in an outage now. `None` if that is this node, or if the name is
+    /// a digest, which nodes accept from any holder.
     pub fn first_seed(&self, name: &HeldName) -> Option<Host> {
         let is_tag = matches!(name.reference, Reference::Tag(_));
         let first = self.renewing_seeds(name).into_iter().next();
