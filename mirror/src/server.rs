@@ -264,6 +264,7 @@ impl MirrorServer {
             }
             PortCheck::start(&swarm, &peers, health, shutdown);
             let private = private::open(settings, &identity, &parts, offers, metrics).await?;
+            keep_answers(settings, &upstreams, &store, private.as_ref());
             let downloads = Downloads::new(parts.clone());
             let spreader = ImportSpreader {
                 known: known_imports.clone(),
@@ -280,7 +281,14 @@ impl MirrorServer {
                 health,
                 metrics,
             );
-            let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
+            let resolver = Resolver::new(
+                &store,
+                &upstreams,
+                &swarm,
+                peers,
+                settings.registry.tags_only_from_seeds,
+                shutdown,
+            );
             let blocked = rules.blocked().clone();
             let import_service = ImportService::new(known_imports.clone(), &parts, blocked.clone());
             let content = ContentService::new(
@@ -292,6 +300,7 @@ impl MirrorServer {
                 outage.clone(),
                 metrics,
             );
+            health.add_check("registry", content.watch_held_answers());
             directory.pulls().take_from(pulls.clone());
             let node = NodeServices {
                 files: FileService::new(&downloads, private.as_ref(), blocked.clone()),
@@ -499,7 +508,29 @@ pub fn upstreams(
         upstreams = upstreams.and_then(|all| all.with_unnamed(role));
     }
     let routed = upstreams.and_then(|all| all.routed(&settings.routes));
-    routed.map_err(MirrorStartError::Upstream)
+    let upstreams = routed.map_err(MirrorStartError::Upstream)?;
+    upstreams.assume_down(&settings.registry.assume_down);
+    Ok(upstreams)
+}
+
+fn keep_answers(
+    settings: &Settings,
+    upstreams: &Upstreams,
+    store: &ContentStore,
+    private: Option<&PrivateContent>,
+) {
+    let stores = [Some(store), private.map(PrivateContent::store)];
+    let recorded = || {
+        stores
+            .into_iter()
+            .flatten()
+            .flat_map(ContentStore::registries)
+            .collect()
+    };
+    let file = settings.data_dir.join("answered-registries");
+    if let Err(error) = upstreams.keep_answers_in(file, recorded) {
+        tracing::warn!(%error, "cannot save the list of registries that have answered");
+    }
 }
 
 fn signer(settings: &Settings) -> Result<Arc<PieceSigner>, MirrorStartError> {

@@ -121,6 +121,11 @@ pub fn repository_key(repository: &Repository) -> Digest {
     Digest::sha256(format!("darner repository record\0{repository}").as_bytes())
 }
 
+/// The key under which nodes announce that they know [manifests of a registry](crate::outage::knowledge).
+pub fn registry_key(registry: &crate::name::RegistryName) -> Digest {
+    Digest::sha256(format!("darner registry record\0{registry}").as_bytes())
+}
+
 /// The key under which nodes announce that they know what a tag resolves to.
 pub fn tag_key(repository: &Repository, tag: &Tag) -> Digest {
     Digest::sha256(format!("darner tag record\0{repository}:{tag}").as_bytes())

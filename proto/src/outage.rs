@@ -1,13 +1,17 @@
-//! Private images in a registry outage (`[registry] open_in_outage`), and the forecast of an outage.
+//! What nodes tell each other in a registry outage, the rules that choose among their answers, and the reports for the forecast.
 //!
 //! | module | its job |
 //! |---|---|
-//! | [`scope`] | the repositories that a node lists |
-//! | [`answer`] | what one node gives another |
-//! | [`tags`] | what a tag resolves to, for a pull and for the forecast alike |
+//! | [`records`] | which record of a tag is served, for a pull and for the forecast alike |
+//! | [`knowledge`] | what a node knows of a registry as a whole |
+//! | [`scope`] | the private repositories that a node lists in `open_in_outage` |
+//! | [`answer`] | what one node gives another of those |
+//! | [`tags`] | whether a listed tag stands for a private image at all |
 //! | [`report`] | what a node tells the manager for the forecast |
 
 pub mod answer;
+pub mod knowledge;
+pub mod records;
 pub mod report;
 pub mod scope;
 pub mod tags;

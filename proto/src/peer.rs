@@ -28,6 +28,8 @@ use crate::wire;
 /// `POST /v1/resolve`: takes a [`ResolveRequest`], returns a [`ResolveReply`].
 ///
 /// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see [`crate::outage::answer`].
+///
+/// `POST /v1/registry`: see [`crate::outage::knowledge`].
 pub const PATH_PREFIX: &str = "/v1";
 /// `availability`, `pieces` and `doubt` for private content, by [the id of its task](Digest::private_task). Each request
 /// and each response carries a [`KEY_PROOF`]. With `?digest=&registry=&repository=`, a seed that has credentials of its
@@ -195,6 +197,10 @@ pub enum ResolveMode {
     Recheck,
     /// By checking that the name and the sender's image still exist. Versions up to 0.4.0 take it for `Held`.
     Renew(HeldDigest),
+    /// From its records, with another image of the tag than this one, which no node holds. Versions up to 0.5.0 take it for `Held`.
+    OtherThan(Digest),
+    /// By keeping the sender's new record of the tag, as an owning mirror. Versions up to 0.5.0 take it for `Learn`.
+    Moved(HeldDigest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -262,6 +268,12 @@ pub enum FailureCause {
     InvalidResponse,
     #[error("the registry refuses access to public repositories")]
     RefusesAll,
+    /// A 401 that stands for a failure: it has an empty challenge, or `assume_down` names the registry.
+    #[error("the registry is down, and refuses requests")]
+    RefusesWhileDown,
+    /// Other nodes receive it as `NotContacted`, and so pass this node over.
+    #[error("the registry refuses this node's address (403)")]
+    RefusesNode,
     /// The node's settings or its policy on addresses rule the registry out. No failure has this cause.
     #[error("the mirror may not contact the registry without an [[upstream]] for it")]
     NotContacted,
@@ -286,11 +298,12 @@ impl FailureCause {
     /// `None` if the registry answers, however oddly, or has not been asked.
     pub fn outage(self) -> Option<RegistryOutage> {
         match self {
-            Self::Unreachable | Self::TimedOut | Self::Status(404 | 408 | 500..) => {
-                Some(RegistryOutage::Down)
-            }
+            Self::Unreachable
+            | Self::TimedOut
+            | Self::Status(404 | 408 | 500..)
+            | Self::RefusesWhileDown => Some(RegistryOutage::Down),
             Self::RateLimited => Some(RegistryOutage::Limiting),
-            Self::RefusesAll => Some(RegistryOutage::RefusingEveryone),
+            Self::RefusesAll | Self::RefusesNode => Some(RegistryOutage::RefusingEveryone),
             Self::Status(_)
             | Self::Pending
             | Self::TooLarge
@@ -321,6 +334,8 @@ pub struct Withdrawal {
     pub whole_repository: bool,
     /// Milliseconds since upstream's response.
     pub age_ms: u64,
+    /// The tag still exists: upstream has named this manifest for it, and has not sent it.
+    pub moved_to: Option<Digest>,
 }
 
 /// Public content, as the registry described it.
@@ -468,7 +483,7 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             ResolveTarget::Blob(digest) => Wire::Blob(digest.to_wire().into()),
         };
         let held = match request.mode {
-            ResolveMode::Renew(held) => Some(held),
+            ResolveMode::Renew(held) | ResolveMode::Moved(held) => Some(held),
             _ => None,
         };
         Self {
@@ -476,15 +491,28 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             reference: Some(reference),
             held_only: request.mode != ResolveMode::Owner,
             removed: matches!(request.mode, ResolveMode::Removed | ResolveMode::Recheck),
-            learn: matches!(request.mode, ResolveMode::Learn | ResolveMode::Recheck),
+            learn: matches!(
+                request.mode,
+                ResolveMode::Learn | ResolveMode::Recheck | ResolveMode::Moved(_)
+            ),
             quiet_ms: millis(request.backoff),
             attempts: request.attempts.map(u32::from),
             held_digest: held
                 .map(|it| it.digest.to_wire().into())
                 .unwrap_or_default(),
             held_age_ms: held.map_or(0, |it| it.age_ms),
+            other_than: match request.mode {
+                ResolveMode::OtherThan(digest) => digest.to_wire().into(),
+                _ => Default::default(),
+            },
         }
     }
+}
+
+fn optional_digest(bytes: &[u8]) -> Result<Option<Digest>, Invalid> {
+    (!bytes.is_empty())
+        .then(|| Digest::from_wire(bytes))
+        .transpose()
 }
 
 impl TryFrom<wire::ResolveRequest> for ResolveRequest {
@@ -500,6 +528,11 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
             }
             Wire::Blob(digest) => ResolveTarget::Blob(Digest::from_wire(&digest)?),
         };
+        let held = optional_digest(&request.held_digest)?.map(|digest| HeldDigest {
+            digest,
+            age_ms: request.held_age_ms,
+        });
+        let other_than = optional_digest(&request.other_than)?.map(ResolveMode::OtherThan);
         Ok(Self {
             repository: request
                 .repository
@@ -509,13 +542,12 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
             mode: match (request.held_only, request.removed, request.learn) {
                 (false, ..) => ResolveMode::Owner,
                 (true, true, true) => ResolveMode::Recheck,
-                (true, false, true) => ResolveMode::Learn,
+                (true, false, true) => held.map_or(ResolveMode::Learn, ResolveMode::Moved),
                 (true, true, false) => ResolveMode::Removed,
-                (true, false, false) if request.held_digest.is_empty() => ResolveMode::Held,
-                (true, false, false) => ResolveMode::Renew(HeldDigest {
-                    digest: Digest::from_wire(&request.held_digest)?,
-                    age_ms: request.held_age_ms,
-                }),
+                (true, false, false) => held
+                    .map(ResolveMode::Renew)
+                    .or(other_than)
+                    .unwrap_or(ResolveMode::Held),
             },
             attempts: request
                 .attempts
@@ -537,7 +569,9 @@ impl wire::ResolveReply {
             FailureCause::TooLarge => (Wire::TooLarge, 0),
             FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
             FailureCause::RefusesAll => (Wire::RefusesAll, 0),
-            FailureCause::NotContacted => (Wire::NotContacted, 0),
+            // Versions up to 0.5.0 then withdraw nothing for their own 401.
+            FailureCause::RefusesWhileDown => (Wire::RefusesAll, 401),
+            FailureCause::NotContacted | FailureCause::RefusesNode => (Wire::NotContacted, 0),
         };
         Self {
             pending: cause == FailureCause::Pending,
@@ -558,6 +592,7 @@ impl wire::ResolveReply {
             Wire::Status => FailureCause::Status(u16::try_from(self.status).ok()?),
             Wire::TooLarge => FailureCause::TooLarge,
             Wire::InvalidResponse => FailureCause::InvalidResponse,
+            Wire::RefusesAll if self.status == 401 => FailureCause::RefusesWhileDown,
             Wire::RefusesAll => FailureCause::RefusesAll,
             Wire::NotContacted => FailureCause::NotContacted,
         })
@@ -601,6 +636,10 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 withdrawal: withdrawal.map(|withdrawal| wire::Withdrawal {
                     whole_repository: withdrawal.whole_repository,
                     age_ms: withdrawal.age_ms,
+                    moved_to: withdrawal
+                        .moved_to
+                        .map(|it| it.to_wire().into())
+                        .unwrap_or_default(),
                 }),
                 ..outcome(wire::ResolveOutcome::Unavailable).with_failure(failure.cause)
             },
@@ -646,13 +685,17 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             wire::ResolveOutcome::NotFound => Ok(Self::NotFound),
             wire::ResolveOutcome::Unavailable => {
                 let cause = reply.failure().unwrap_or(FailureCause::Other);
+                let withdrawal = reply.withdrawal.map(|withdrawal| {
+                    Ok::<_, Invalid>(Withdrawal {
+                        whole_repository: withdrawal.whole_repository,
+                        age_ms: withdrawal.age_ms,
+                        moved_to: optional_digest(&withdrawal.moved_to)?,
+                    })
+                });
                 Ok(Self::Unavailable {
                     failure: cause.with_detail(reply.detail),
                     backoff: capped_backoff(reply.quiet_ms),
-                    withdrawal: reply.withdrawal.map(|withdrawal| Withdrawal {
-                        whole_repository: withdrawal.whole_repository,
-                        age_ms: withdrawal.age_ms,
-                    }),
+                    withdrawal: withdrawal.transpose()?,
                 })
             }
             wire::ResolveOutcome::Unspecified => Err(Invalid::new("outcome", "is missing")),

@@ -95,7 +95,9 @@ pub const PEER_MANIFEST: Duration = millis(3000);
 
 // A look-up waits.
 
-/// For the owners together, before the registry is probed.
+/// For any answer, before the registry's health is probed beside the request.
+pub const PROBE_AFTER_WAIT: Duration = millis(1000);
+/// For the owners together, before this node sends the registry a `HEAD` too.
 pub const OWNER_LOOKUP: Duration = millis(3000);
 /// For the registry, before a stale answer is used if there is one.
 pub const SLOW_REGISTRY: Duration = millis(5000);

@@ -121,6 +121,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         failure: darner_proto::peer::FailureCause::Status(503).into(),
         backoff: Duration::from_secs(1),
         withdrawal: Some(darner_proto::peer::Withdrawal {
+            moved_to: Some(Digest::sha256(b"moved")),
             whole_repository: true,
             age_ms: 3,
         }),

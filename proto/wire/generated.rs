@@ -2454,11 +2454,16 @@ pub struct ResolveRequest {
     pub attempts: ::core::option::Option<u32>,
     /// With held_only: the sender holds this manifest under the name, and the receiver checks that
     /// both still exist before it answers. For a name that is a digest, the reply has no content.
+    /// With learn too: the registry has just named it for the tag, and the receiver is an owning mirror.
     #[prost(bytes = "bytes", tag = "10")]
     pub held_digest: ::prost::bytes::Bytes,
     /// With held_digest: the time since the registry named that digest for a pull.
     #[prost(uint64, tag = "11")]
     pub held_age_ms: u64,
+    /// With held_only and a tag: no node holds the image of this manifest. The receiver answers with its newest
+    /// record of another image that it holds. Versions up to 0.5.0 answer with their newest record.
+    #[prost(bytes = "bytes", tag = "12")]
+    pub other_than: ::prost::bytes::Bytes,
     #[prost(oneof = "resolve_request::Reference", tags = "2, 3, 4")]
     pub reference: ::core::option::Option<resolve_request::Reference>,
 }
@@ -2526,7 +2531,7 @@ pub struct ResolveReply {
     #[prost(uint64, optional, tag = "17")]
     pub renewed_age_ms: ::core::option::Option<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Withdrawal {
     /// Anonymous clients were refused the repository; otherwise only what was asked about is affected.
     #[prost(bool, tag = "1")]
@@ -2534,6 +2539,36 @@ pub struct Withdrawal {
     /// Time since upstream's response.
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
+    /// The tag still exists: upstream has named this manifest for it, and has not sent it.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub moved_to: ::prost::bytes::Bytes,
+}
+/// `POST /v1/registry`
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegistryQuestion {
+    #[prost(string, tag = "1")]
+    pub registry: ::prost::alloc::string::String,
+    /// The receiver probes the registry before it answers.
+    #[prost(bool, tag = "2")]
+    pub probe: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegistryKnowledge {
+    /// Manifests that the sender knows to exist, for the receiver's probes.
+    #[prost(message, repeated, tag = "1")]
+    pub manifests: ::prost::alloc::vec::Vec<KnownManifest>,
+    /// With probe: the sender finds the registry down.
+    #[prost(bool, tag = "2")]
+    pub down: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownManifest {
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reference: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub public: bool,
 }
 /// What a node gives another for a private name while the registry is down. `proto/src/outage/answer.rs`
 /// describes the kinds.
@@ -2987,6 +3022,9 @@ pub struct OutageReport {
     pub unnamed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bool, tag = "4")]
     pub truncated: bool,
+    /// The node takes public tags from mirrors while their registry is down, if the seeds have no record.
+    #[prost(bool, tag = "5")]
+    pub takes_tags_from_mirrors: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepositoryStanding {
@@ -3010,6 +3048,8 @@ pub struct RepositoryStanding {
     pub images: ::prost::alloc::vec::Vec<ImageStanding>,
     #[prost(message, repeated, tag = "10")]
     pub withdrawn: ::prost::alloc::vec::Vec<WithdrawnName>,
+    #[prost(bool, tag = "11")]
+    pub never_answered: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TagStanding {

@@ -42,6 +42,9 @@ pub(super) async fn forecast(
 
 fn lines(forecast: &OutageForecast) -> Vec<String> {
     let mut lines = vec![forecast.summary.clone()];
+    if !forecast.assumption.is_empty() {
+        lines.push(format!("assumed  {}", forecast.assumption));
+    }
     for image in forecast
         .items
         .iter()

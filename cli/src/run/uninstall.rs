@@ -14,12 +14,13 @@ use darner_service_kubernetes::DaemonSet;
 
 /// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's database, or the files
 /// of other programs.
-const MIRROR_FILES: [&str; 16] = [
+const MIRROR_FILES: [&str; 17] = [
     "store",
     "private",
     "registry-tls",
     "runtime-images",
     "runtime-public",
+    "answered-registries",
     "piece-signing.key",
     "identity-mirror.pem",
     "identity-seed.pem",

@@ -12,18 +12,22 @@ use darner_proto::digest::Digest;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use http::Method;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::client::{MirrorClient, manifest_path};
-use crate::event::{DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind, Login};
+use crate::event::{
+    DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind, Login, REGISTRIES,
+};
 use crate::model::ClusterModel;
 use crate::nodes::AgingNodes;
-use crate::registry::Registries;
+use crate::registry::{PROVOKING, Registries};
 use crate::runtime::AgingRuntime;
 
 const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A mirror responds within ten seconds. A request without a response counts as withheld after this long.
 const WITHHELD_AFTER: Duration = Duration::from_secs(11);
+/// For the first tag of a hanging registry.
+const FIRST_WAIT: Duration = Duration::from_millis(6500);
 const CONCURRENT_PULLS: usize = 16;
 
 /// A broken promise.
@@ -138,10 +142,19 @@ impl<'a> NodeClients<'a> {
         pulled.with_context(|| format!("{} cannot pull it", self.node))
     }
 
-    /// Pulls each image anonymously, as a runtime that has no other image. Returns the names that fail.
+    pub(super) async fn check_first_wait(&self, name: DrawnName) -> Option<Violation> {
+        let (mut client, began_at) = (self.client(name, Login::Anonymous), Instant::now());
+        let resolved = client.resolve(name, &self.images[&name.image]).await;
+        let waited = began_at.elapsed();
+        let text = format!("{} waits {waited:?} for {resolved:?}", self.node);
+        (resolved.is_err() || waited > FIRST_WAIT).then(|| Violation::of_name(name, text))
+    }
+
+    /// Pulls each image as a runtime that has no other image. Returns the names that fail.
     pub(super) async fn pull_all(
         &self,
         names: &[(DrawnName, Vec<DrawnImage>)],
+        login: Login,
     ) -> Vec<(DrawnName, Error)> {
         let images = names.chunk_by(|one, other| one.0.image == other.0.image);
         let pulls = stream::iter(images).map(async |names| {
@@ -149,13 +162,30 @@ impl<'a> NodeClients<'a> {
             // The first pull teaches the node the image, so tag and digest take turns to be first.
             let first = (names[0].0.image.number + self.node.number) % names.len();
             for (name, allowed) in names[first..].iter().chain(&names[..first]) {
-                let pulled = self.pull(&mut runtime, *name, Login::Anonymous, allowed);
+                let pulled = self.pull(&mut runtime, *name, login, allowed);
                 failures.extend(pulled.await.err().map(|error| (*name, error)));
             }
             failures
         });
         let ends: Vec<_> = pulls.buffer_unordered(CONCURRENT_PULLS).collect().await;
         ends.into_iter().flatten().collect()
+    }
+
+    /// While the registries work, clients cause the responses of an outage, and try the `withheld` names meanwhile.
+    pub(super) async fn provoke(&self, withheld: &[DrawnName]) -> Vec<Violation> {
+        let repositories = REGISTRIES
+            .into_iter()
+            .flat_map(|it| PROVOKING.map(|name| (it, name)));
+        let provocations = repositories.map(async |(registry, repository)| {
+            let mut client =
+                MirrorClient::new(self.mirror, registry, Login::Anonymous, self.registries);
+            client.get(&format!("{repository}/manifests/v1")).await
+        });
+        let attempts = withheld
+            .iter()
+            .map(|name| self.check_withheld(*name, Login::Malformed, &[]));
+        let (_, violations) = tokio::join!(join_all(provocations), join_all(attempts));
+        violations.into_iter().flatten().collect()
     }
 
     /// Tries the `withheld` names, the layers of the private ones, and the layers that forged manifests name.

@@ -131,6 +131,8 @@ pub(super) enum Login {
     Member,
     /// An account that may read only public repositories.
     Stranger,
+    /// A token on which the registry fails with 500.
+    Malformed,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -152,15 +154,37 @@ pub(super) enum OutageKind {
     RefusesEveryone,
     TokenServiceFails,
     TokenServiceHangs,
+    /// As in Harbor: `/v2/` and tokens work, and each repository gets 401 with an empty challenge.
+    DatabaseFails,
+    /// The registry still checks access, and then responds with 502.
+    StorageFails,
+    StorageHangs,
+    /// A firewall answers every path with 403.
+    RefusesAddresses,
+    ExpiredCertificate,
+    UntrustedCertificate,
 }
 
 impl OutageKind {
     pub(super) fn hangs(self) -> bool {
-        matches!(self, Self::Hangs | Self::TokenServiceHangs)
+        matches!(
+            self,
+            Self::Hangs | Self::TokenServiceHangs | Self::StorageHangs
+        )
     }
 
     pub(super) fn is_down(self) -> bool {
-        !matches!(self, Self::Limits | Self::RefusesEveryone)
+        !matches!(
+            self,
+            Self::Limits
+                | Self::RefusesEveryone
+                | Self::RefusesAddresses
+                | Self::UntrustedCertificate
+        )
+    }
+
+    pub(super) fn checks_access(self) -> bool {
+        matches!(self, Self::StorageFails | Self::StorageHangs)
     }
 }
 
@@ -299,6 +323,7 @@ impl fmt::Display for Login {
             Self::Anonymous => "anonymously",
             Self::Member => "as a member",
             Self::Stranger => "as a stranger",
+            Self::Malformed => "with a malformed token",
         })
     }
 }

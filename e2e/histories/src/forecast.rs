@@ -20,6 +20,7 @@ pub(super) fn verdicts(
     let question = ForecastQuestion {
         now_ms: nodes.simulation.run(async { now_ms() }),
         nodes: nodes.reports()?,
+        bypassed: Vec::new(),
         name: None,
         visibility: Visibility::All,
         mirror_image: None,

@@ -13,8 +13,7 @@ use crate::event::{
     DrawnTag, HUB, ImageKind, Login, Member, Opening, Outage, OutageKind, REGISTRIES, RuntimeKind,
     Topology, Withdrawal,
 };
-use crate::exceptions::COVER;
-use crate::model::{ClusterModel, HOUR, RENEWED_WITHIN};
+use crate::model::{ClusterModel, HOUR, LIMITED_COVER, RENEWED_WITHIN};
 
 /// Seeds in a row go through all pairs of these and the [`OPENINGS`].
 const TOPOLOGIES: [Topology; 4] = [
@@ -25,7 +24,7 @@ const TOPOLOGIES: [Topology; 4] = [
 ];
 const OPENINGS: [Opening; 3] = [Opening::Everywhere, Opening::OnSomeNodes, Opening::Nowhere];
 const MINUTE: Duration = Duration::from_secs(60);
-/// A real clock passes every hour. A jump must leave a round of renewals within `tag_stale`.
+/// A real clock passes every hour. A jump must leave a round of renewals within a day.
 const LONG_STEP: Duration = HOUR.saturating_mul(20);
 const LONG_STEPS: usize = 2;
 /// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds for a ping.
@@ -44,7 +43,7 @@ const RUNTIMES: [RuntimeKind; 3] = [
     RuntimeKind::Docker,
 ];
 /// A hanging token service counts twice. No probe of `/v2/` shows it, so pulls come closest to their deadline.
-const OUTAGES: [OutageKind; 9] = [
+const OUTAGES: [OutageKind; 15] = [
     OutageKind::NoRoute,
     OutageKind::RefusesEveryone,
     OutageKind::Limits,
@@ -54,6 +53,12 @@ const OUTAGES: [OutageKind; 9] = [
     OutageKind::RefusesConnections,
     OutageKind::TokenServiceFails,
     OutageKind::Unavailable,
+    OutageKind::DatabaseFails,
+    OutageKind::StorageFails,
+    OutageKind::StorageHangs,
+    OutageKind::RefusesAddresses,
+    OutageKind::ExpiredCertificate,
+    OutageKind::UntrustedCertificate,
 ];
 
 type Episode = fn(&mut AgingDrawing);
@@ -240,21 +245,19 @@ impl AgingDrawing {
                 self.add(AgingEvent::OutageBegins(outage));
             }
             if part == lasts_in {
-                let lasts_days = part > 0 && self.random.percent(30);
+                let lasts_days = self.random.percent(50);
                 self.pass(if lasts_days {
                     60 * HOUR
                 } else {
-                    COVER - 5 * MINUTE
+                    LIMITED_COVER - 5 * MINUTE
                 });
             }
-            // A node believes a refusal unless it or its seed knows a second public repository.
+            self.random.pick(OUTAGE_EPISODES)(self);
+            // A node believes a refusal unless a responding member knows a second public repository.
             let refuses = self
                 .model
                 .outage
                 .is_some_and(|it| it[0] == OutageKind::RefusesEveryone);
-            if !refuses {
-                self.random.pick(OUTAGE_EPISODES)(self);
-            }
             let disturbed = (!refuses && self.random.percent(70)).then(|| self.disturb_in_outage());
             self.on_new_node(AgingEvent::Check);
             if let Some(member) = disturbed {
@@ -271,18 +274,11 @@ impl AgingDrawing {
     }
 
     fn outage(&mut self) -> Outage {
-        let is_store_lost = |it: &AgingEvent| {
-            matches!(
-                it,
-                AgingEvent::ReplaceSeed {
-                    keeps_store: false,
-                    ..
-                }
-            )
-        };
-        let seeds_know_hub = !self.model.seeds.is_empty() && !self.events.iter().any(is_store_lost);
-        [seeds_know_hub, false].map(|may_refuse_everyone| match self.random.pick(&OUTAGES) {
-            OutageKind::RefusesEveryone if !may_refuse_everyone => OutageKind::Hangs,
+        let knows_hub = self.model.known_projects(HUB, false) >= 2;
+        REGISTRIES.map(|registry| match self.random.pick(&OUTAGES) {
+            OutageKind::RefusesEveryone if registry != HUB || !knows_hub => OutageKind::Hangs,
+            // With `public_registry`, empty challenges count as refusing everyone.
+            OutageKind::DatabaseFails if registry == HUB => OutageKind::StorageFails,
             other => other,
         })
     }

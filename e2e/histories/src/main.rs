@@ -2,10 +2,9 @@
 //!
 //! A seed draws a [`history`]: nodes pull, come and go for some days, and then the registries fail. [`replay`] carries it out
 //! on the real code of mirrors, seeds, schedulers and gossip, in a [`simulation`]. The [`model`] states what clients must get
-//! and must not get, and [`exceptions`] lists where Darner falls short of that. The forecast of `darner images --outage` must
-//! agree with both.
+//! and must not get. The forecast of `darner images --outage` must agree with both.
 //!
-//! A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each name and holder, seeds included. Each
+//! A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each name and holder, seeds included, or three if the tag has moved. Each
 //! refusal may cost a probe. The round that finds a withdrawal may cost more.
 //!
 //! | variable | effect |
@@ -19,7 +18,6 @@
 mod check;
 mod client;
 mod event;
-mod exceptions;
 mod forecast;
 mod history;
 mod model;
@@ -37,8 +35,6 @@ use std::thread;
 
 use anyhow::{Result, anyhow, ensure};
 use darner_e2e::machine::number_setting;
-
-use exceptions::KnownException;
 
 /// The binary's allocator, which is faster than the system's.
 #[global_allocator]
@@ -75,12 +71,8 @@ fn random_histories_keep_the_promises() -> Result<()> {
             .map(|it| it.join().expect("each seed catches its panic"));
         ended.flatten().collect()
     });
-    let mut excused = BTreeMap::<_, usize>::new();
-    for exception in outcomes.values().flatten().flatten() {
-        *excused.entry(exception).or_default() += 1;
-    }
-    println!("seeds {seeds:?}; pulls that a known exception has excused: {excused:?}");
-    let failed = Vec::from_iter(outcomes.iter().filter(|it| it.1.is_none()).map(|it| it.0));
+    println!("seeds {seeds:?}");
+    let failed = Vec::from_iter(outcomes.iter().filter(|it| !it.1).map(|it| it.0));
     ensure!(
         failed.is_empty(),
         "these seeds have failed: {failed:?}. To repeat one: DARNER_RANDOM_SEED={} ./test histories",
@@ -91,25 +83,19 @@ fn random_histories_keep_the_promises() -> Result<()> {
 
 #[test]
 fn a_private_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> {
-    report::run(&history::crowded(event::Access::Listed)).map(drop)
+    report::run(&history::crowded(event::Access::Listed))
 }
 
 #[test]
-#[ignore = "./test all: shows only that the exception is still needed"]
-fn a_public_tag_may_resolve_to_an_earlier_image_among_many_holders() -> Result<()> {
-    let excused = report::run(&history::crowded(event::Access::Public))?;
-    ensure!(
-        excused.contains(&KnownException::ManyHolders),
-        "{excused:?}"
-    );
-    Ok(())
+fn a_public_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> {
+    report::run(&history::crowded(event::Access::Public))
 }
 
-/// `None` after a failure, which is printed at once.
-fn run_seed(seed: u64) -> Option<Vec<KnownException>> {
+/// Returns whether it has passed. A failure is printed at once.
+fn run_seed(seed: u64) -> bool {
     let outcome = catch_unwind(|| report::run(&history::draw(seed)));
     let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the history has panicked")));
     outcome
         .inspect_err(|error| println!("seed {seed}: {error:#}\n"))
-        .ok()
+        .is_ok()
 }

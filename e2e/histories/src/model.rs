@@ -2,10 +2,13 @@
 //!
 //! | content | the promise |
 //! |---|---|
-//! | public | In an outage it pulls on every node, if a responding node holds it. A tag resolves to what the registry last named for a pull. |
+//! | public | It pulls on every node for as long as the outage lasts, if a responding node holds it. A tag resolves to what the registry last named for a pull. |
 //! | listed in `open_in_outage` | The same among the nodes that list it, while its registry is down. Otherwise it is like other private content. |
 //! | private | Only a member's login gets its manifest or its own layers, in whatever repository a client asks. A refusal does not show what is held. |
 //! | withdrawn | It does not return once a responding member has seen the withdrawal. |
+//!
+//! The guide has a table of the failures that are not "down". They allow less: a tag needs a seed's record where there are seeds, no
+//! earlier image stands in for a missing one, and some end the cover after a day.
 //!
 //! A node holds every image that its runtime has pulled, except fillers. A name has no expectation if the promises allow both
 //! outcomes. The model knows only what clients and operators can see, and nothing of owners, records or probes.
@@ -15,15 +18,15 @@ use std::time::Duration;
 
 use crate::event::{
     Access, AgingEvent, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnRepository, DrawnTag,
-    ImageKind, Login, Member, Opening, Outage, OutageKind, REGISTRIES, RuntimeKind, Topology,
+    HUB, ImageKind, Login, Member, Opening, Outage, OutageKind, REGISTRIES, RuntimeKind, Topology,
     Withdrawal,
 };
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 /// The longest time between two renewals of a name, while its registry works.
 pub(super) const RENEWED_WITHIN: Duration = HOUR.saturating_mul(7);
-/// A name that no node renews is forgotten after this time.
-const FORGOTTEN_AFTER: Duration = HOUR.saturating_mul(25);
+/// The shortest cover of the failures that end it after a day.
+pub(super) const LIMITED_COVER: Duration = HOUR.saturating_mul(17);
 /// A node that has one answer for a public tag waits this long for a newer one.
 const NEWER_WITHIN: Duration = Duration::from_secs(1);
 const HEADS_PER_NAME: usize = 2;
@@ -58,6 +61,10 @@ pub(super) struct ClusterModel {
     pub(super) pulls: Vec<(DrawnNode, DrawnName)>,
     /// The pulls that all seeds have had a part in, since they last lost a store.
     through_seeds: BTreeSet<DrawnName>,
+    /// The tags of which the seeds may have an earlier record, or none: they have missed a pull, or lost a store.
+    unknown_to_seeds: BTreeSet<DrawnTag>,
+    /// When the first outage began. No history has a registry return for longer than a minute.
+    failing_since: Option<Duration>,
     withdrawals: Vec<KnownWithdrawal>,
 }
 
@@ -65,8 +72,8 @@ pub(super) struct ClusterModel {
 struct KnownWithdrawal {
     withdrawal: Withdrawal,
     at: Duration,
-    /// From this time on it counts without a witness.
-    counts_at: Option<Duration>,
+    /// It counts without a witness, since no node had the name, or all have renewed it since.
+    is_common_knowledge: bool,
     /// The nodes whose pull or renewal the registry has refused, while all members were reachable.
     witnesses: BTreeSet<DrawnNode>,
 }
@@ -97,6 +104,8 @@ impl ClusterModel {
             last_named_at: BTreeMap::new(),
             pulls: Vec::new(),
             through_seeds: BTreeSet::new(),
+            unknown_to_seeds: BTreeSet::new(),
+            failing_since: None,
             withdrawals: Vec::new(),
         }
     }
@@ -118,9 +127,19 @@ impl ClusterModel {
             AgingEvent::Leave(node) => self.nodes.retain(|other| *other != node),
             AgingEvent::ReplaceSeed {
                 keeps_store: false, ..
-            } => self.through_seeds.clear(),
+            } => {
+                self.through_seeds.clear();
+                if self.failing_since.is_some() {
+                    self.unknown_to_seeds.extend(self.named.keys());
+                }
+            }
             AgingEvent::Disturb(member, how) => drop(self.disturbed.insert(member, how)),
-            AgingEvent::Recover(member) => drop(self.disturbed.remove(&member)),
+            AgingEvent::Recover(member) => {
+                self.disturbed.remove(&member);
+                if self.failing_since.is_none() {
+                    self.unknown_to_seeds.clear();
+                }
+            }
             AgingEvent::Pull(node, name, _) => self.pull(node, name),
             AgingEvent::RefusedPull(node, name, login) => {
                 // The refusal of a client without access says nothing about a private name.
@@ -130,9 +149,9 @@ impl ClusterModel {
             }
             AgingEvent::RolloutIntoOutage { image, outage, .. } => {
                 self.name(image);
-                self.outage = Some(outage);
+                self.fail(outage);
             }
-            AgingEvent::OutageBegins(outage) => self.outage = Some(outage),
+            AgingEvent::OutageBegins(outage) => self.fail(outage),
             AgingEvent::OutageEnds => self.outage = None,
             AgingEvent::TimePasses(time) => {
                 self.time += time;
@@ -149,7 +168,16 @@ impl ClusterModel {
         }
     }
 
+    fn fail(&mut self, outage: Outage) {
+        self.outage = Some(outage);
+        self.failing_since.get_or_insert(self.time);
+    }
+
     fn pull(&mut self, node: DrawnNode, name: DrawnName) {
+        let is_heard = |seed: &Member| self.responds(*seed) && self.responds(Member::Mirror(node));
+        if !self.seeds.iter().all(is_heard) {
+            self.unknown_to_seeds.insert(name.image.tag);
+        }
         if !name.is_digest {
             self.name(name.image);
         }
@@ -172,26 +200,24 @@ impl ClusterModel {
         let mut known = KnownWithdrawal {
             withdrawal,
             at: self.time,
-            counts_at: Some(self.time + FORGOTTEN_AFTER),
+            is_common_knowledge: false,
             witnesses: BTreeSet::new(),
         };
-        let covered = self.pulls.iter().find(|(_, name)| known.covers(*name));
-        match covered {
-            None => known.counts_at = Some(self.time),
-            // Other names may keep the repository public, and with it the digest. Private names do not expire.
-            Some((_, name))
-                if matches!(withdrawal, Withdrawal::DeleteImage(_))
-                    || name.repository().access != Access::Public =>
-            {
-                known.counts_at = None;
-            }
-            Some(_) => {}
-        }
+        known.is_common_knowledge = !self.pulls.iter().any(|(_, name)| known.covers(*name));
         self.withdrawals.push(known);
     }
 
     /// Nodes renew only public names, so only a client's pull sees that a private one is deleted.
     fn renew(&mut self) {
+        for known in &mut self.withdrawals {
+            known.is_common_knowledge |= self.disturbed.is_empty()
+                && match known.withdrawal {
+                    Withdrawal::DeleteTag(tag) => tag.repository.access == Access::Public,
+                    Withdrawal::MakePrivate(_) => true,
+                    // No node may hold the image under a current name.
+                    Withdrawal::DeleteImage(_) => false,
+                };
+        }
         for (node, name) in self.pulls.clone() {
             let is_public = name.repository().access == Access::Public;
             if is_public && self.nodes.contains(&node) && self.is_current(name) {
@@ -279,40 +305,99 @@ impl ClusterModel {
         Some(self.outage?[position])
     }
 
-    /// Whether `open_in_outage` opens the repository to all clients of the node now.
-    fn is_opened(&self, node: DrawnNode, repository: DrawnRepository) -> bool {
+    /// Whether `open_in_outage` may open the repository to such a client of the node now.
+    fn is_opened(&self, node: DrawnNode, repository: DrawnRepository, login: Login) -> bool {
+        let opens =
+            |it: OutageKind| it.is_down() && (login == Login::Member || !it.checks_access());
         repository.access == Access::Listed
             && self.lists(node)
-            && self.failure(repository).is_some_and(OutageKind::is_down)
+            && self.failure(repository).is_some_and(opens)
+    }
+
+    /// The projects of a registry of which undisturbed nodes give out an image, with or without the listed ones.
+    pub(super) fn known_projects(&self, registry: &str, with_listed: bool) -> usize {
+        let pulled = self.pulls.iter().map(|(_, name)| *name).filter(|name| {
+            let repository = name.repository();
+            repository.registry == registry
+                && (repository.access == Access::Public
+                    || with_listed && repository.access == Access::Listed)
+                && name.image.kind == ImageKind::Ordinary
+                && !self.is_withdrawn(*name)
+                && self
+                    .givers(*name)
+                    .iter()
+                    .any(|it| !self.disturbed.contains_key(&Member::Mirror(*it)))
+        });
+        BTreeSet::from_iter(pulled.map(DrawnName::repository)).len()
+    }
+
+    /// Whether the repository's held images are promised in this outage, by now.
+    fn is_covered(&self, repository: DrawnRepository) -> bool {
+        let is_public = repository.access == Access::Public;
+        let is_first_day = self
+            .failing_since
+            .is_some_and(|it| self.time < it + LIMITED_COVER);
+        match self.failure(repository) {
+            None => false,
+            Some(OutageKind::RefusesEveryone | OutageKind::UntrustedCertificate) => is_first_day,
+            Some(OutageKind::RefusesAddresses) => is_first_day || repository.registry != HUB,
+            Some(OutageKind::DatabaseFails) => {
+                is_public && is_first_day || self.known_projects(repository.registry, true) >= 2
+            }
+            // Only a public manifest gets past the check of access without credentials.
+            Some(OutageKind::StorageFails | OutageKind::StorageHangs) => {
+                is_public || self.known_projects(repository.registry, false) >= 1
+            }
+            Some(_) => true,
+        }
     }
 
     /// Whether the repository has always been private, and is not opened on the node now.
     pub(super) fn is_closed(&self, node: DrawnNode, repository: DrawnRepository) -> bool {
-        repository.access != Access::Public && !self.is_opened(node, repository)
+        repository.access != Access::Public && !self.is_opened(node, repository, Login::Anonymous)
     }
 
-    /// What a client without access gets from the node.
-    pub(super) fn expectations(&self, node: DrawnNode) -> Vec<(DrawnName, Expectation)> {
+    /// The listed images of a registry that still checks access.
+    pub(super) fn served_only_to_members(
+        &self,
+        node: DrawnNode,
+    ) -> Vec<(DrawnName, Vec<DrawnImage>)> {
+        let all = self.expectations(node, Login::Member).into_iter();
+        all.filter_map(|(name, expectation)| match expectation {
+            Expectation::Served(images) if self.is_closed(node, name.repository()) => {
+                Some((name, images))
+            }
+            _ => None,
+        })
+        .collect()
+    }
+
+    /// What such a client gets from the node without the registry's consent.
+    pub(super) fn expectations(
+        &self,
+        node: DrawnNode,
+        login: Login,
+    ) -> Vec<(DrawnName, Expectation)> {
         let pulled = self.pulls.iter().map(|(_, name)| *name);
         let named = self.named.values().flatten().map(|image| image.by_tag());
         let names = pulled
             .flat_map(|it| [it, it.image.by_digest()])
             .chain(named);
-        let expected = |name| Some((name, self.expectation(node, name)?));
+        let expected = |name| Some((name, self.expectation(node, name, login)?));
         BTreeSet::from_iter(names)
             .into_iter()
             .filter_map(expected)
             .collect()
     }
 
-    fn expectation(&self, node: DrawnNode, name: DrawnName) -> Option<Expectation> {
+    fn expectation(&self, node: DrawnNode, name: DrawnName, login: Login) -> Option<Expectation> {
         let repository = name.repository();
         if repository.access != Access::Public {
             let mut pulls = self.pulls.iter();
             let was_ever_listed =
                 pulls.any(|(by, it)| it.image.tag == name.image.tag && self.lists(*by));
-            let is_open =
-                self.is_opened(node, repository) && (was_ever_listed || !self.is_pulled(name));
+            let is_open = self.is_opened(node, repository, login)
+                && (was_ever_listed || !self.is_pulled(name));
             if !is_open {
                 return Some(Expectation::Withheld);
             }
@@ -322,7 +407,7 @@ impl ClusterModel {
                 .is_withdrawal_known(name)
                 .then_some(Expectation::Withheld);
         }
-        let is_covered = self.outage.is_some() && name.image.kind == ImageKind::Ordinary;
+        let is_covered = self.is_covered(repository) && name.image.kind == ImageKind::Ordinary;
         if !is_covered || !self.is_current(name) {
             return None;
         }
@@ -332,12 +417,21 @@ impl ClusterModel {
         } else {
             self.named(name.image.tag).to_vec()
         };
+        let is_down = self.failure(repository).is_some_and(OutageKind::is_down);
+        let is_unknown_to_seeds = !name.is_digest
+            && repository.access == Access::Public
+            && self.unknown_to_seeds.contains(&name.image.tag);
+        if is_unknown_to_seeds && !is_down {
+            return None;
+        }
         if is_held(name) {
             let mut allowed = any;
-            allowed.retain(|it| *it == name.image || self.may_pass_for(*it, name.image));
+            allowed.retain(|it| {
+                *it == name.image || is_unknown_to_seeds || self.may_pass_for(*it, name.image)
+            });
             return Some(Expectation::Served(allowed));
         }
-        if !name.is_digest && any.iter().any(|it| is_held(it.by_tag())) {
+        if is_down && !name.is_digest && any.iter().any(|it| is_held(it.by_tag())) {
             return Some(Expectation::Served(any));
         }
         let is_at_seeds = repository.access == Access::Public
@@ -369,10 +463,7 @@ impl ClusterModel {
                 && (is_public || self.lists(*node))
         };
         let mut covering = self.withdrawals.iter().filter(|it| it.covers(name));
-        covering.any(|known| {
-            known.counts_at.is_some_and(|at| at <= self.time)
-                || known.witnesses.iter().any(can_tell)
-        })
+        covering.any(|known| known.is_common_knowledge || known.witnesses.iter().any(can_tell))
     }
 
     /// Whether all images with this base layer are closed to the node's clients without access, and always were private.
@@ -384,14 +475,17 @@ impl ClusterModel {
     /// The most `HEAD`s for manifests that the next round of renewals may send. A missing repository has no limit.
     pub(super) fn renewal_limits(&self) -> BTreeMap<DrawnRepository, usize> {
         let mut limits = BTreeMap::from_iter(self.pushed.keys().map(|tag| (tag.repository, 0)));
+        // A tag that has moved may stand for the newer image, or for the earlier one that the node holds.
+        let heads =
+            |name: &DrawnName| HEADS_PER_NAME + usize::from(self.named(name.image.tag).len() > 1);
         // A holder asks for itself unless a seed gives it a recent answer. A seed that has just restarted may give none.
         let pulls = BTreeSet::from_iter(self.pulls.iter().copied());
         let of_holders = pulls.iter().filter(|(node, _)| self.nodes.contains(node));
         for (_, name) in of_holders {
-            *limits.entry(name.repository()).or_default() += HEADS_PER_NAME;
+            *limits.entry(name.repository()).or_default() += heads(name);
         }
         for name in BTreeSet::from_iter(pulls.iter().map(|(_, name)| *name)) {
-            *limits.entry(name.repository()).or_default() += HEADS_PER_NAME * self.seeds.len();
+            *limits.entry(name.repository()).or_default() += heads(&name) * self.seeds.len();
         }
         // The first refusal of a name has the owners check it again, which is no renewal.
         for known in self

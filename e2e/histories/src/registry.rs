@@ -1,4 +1,6 @@
 //! Mock registries that demand tokens, as Docker Hub does, and have every kind of outage.
+//!
+//! While they work, they also give clients the responses of an outage, for the [`PROVOKING`] repositories and a malformed token.
 
 use std::collections::HashSet;
 use std::io;
@@ -10,6 +12,7 @@ use futures_util::future::BoxFuture;
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{HeaderValue, Request, Response, StatusCode};
 use parking_lot::Mutex;
+use rustls::CertificateError;
 use tokio::time::sleep;
 
 use crate::event::{Access, DrawnRepository, Login, Outage, OutageKind, REGISTRIES};
@@ -18,6 +21,10 @@ use crate::simulation::OutsideServers;
 const MEMBER_TOKEN: &str = "token-of-a-member";
 const STRANGER_TOKEN: &str = "token-of-a-stranger";
 const ANONYMOUS_TOKEN: &str = "token-without-an-account";
+const MALFORMED_TOKEN: &str = "malformed";
+/// Two deleted projects, which get Harbor's empty challenge, and a repository that always gets 500.
+pub(super) const PROVOKING: [&str; 3] = ["deleted-1/app", "deleted-2/app", BROKEN];
+const BROKEN: &str = "broken/app";
 const TOKEN_PATH: &str = "/token";
 /// The time of a request to a registry in the same region.
 const LATENCY: Duration = Duration::from_millis(2);
@@ -44,6 +51,7 @@ impl Login {
             Self::Anonymous => None,
             Self::Member => Some(MEMBER_TOKEN),
             Self::Stranger => Some(STRANGER_TOKEN),
+            Self::Malformed => Some(MALFORMED_TOKEN),
         }
     }
 }
@@ -82,6 +90,17 @@ impl Registries {
         requests.cloned().collect()
     }
 
+    /// The number of probes among those requests. Only a probe wants a token without a scope.
+    pub(super) fn probes(&self, registry: &str) -> usize {
+        let states = self.states.lock();
+        let requests = position(registry)
+            .into_iter()
+            .flat_map(|it| &states[it].requests);
+        requests
+            .filter(|it| it.path == TOKEN_PATH && !it.query.contains("scope"))
+            .count()
+    }
+
     pub(super) fn forget_requests(&self) {
         for state in &mut *self.states.lock() {
             state.requests.clear();
@@ -111,8 +130,16 @@ impl Registries {
         let host = head.uri.host().unwrap_or_default();
         let position = position(host).ok_or(io::ErrorKind::HostUnreachable)?;
         let state = &mut self.states.lock()[position];
-        if state.outage == Some(OutageKind::RefusesConnections) {
-            return Err(io::ErrorKind::ConnectionRefused.into());
+        let invalid = |error| Err(io::Error::other(rustls::Error::InvalidCertificate(error)));
+        match state.outage {
+            Some(OutageKind::RefusesConnections) => {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            Some(OutageKind::ExpiredCertificate) => return invalid(CertificateError::Expired),
+            Some(OutageKind::UntrustedCertificate) => {
+                return invalid(CertificateError::UnknownIssuer);
+            }
+            _ => {}
         }
         head.headers
             .insert(HOST, HeaderValue::from_static(REGISTRIES[position]));
@@ -152,7 +179,13 @@ impl OutsideServers for Registries {
 impl FailingState {
     fn respond(&self, content: &RegistryContent, request: &MockRequest) -> MockResponse {
         let silence = || MockResponse::new(200, "").with_fault(Some(InjectedFault::Silent));
+        let empty_challenge = || MockResponse::refusal(401).with("www-authenticate", "");
+        let token = request.header("authorization").strip_prefix("Bearer ");
+        let repository = repository_of(request).filter(|_| token.is_some());
         match (self.outage, request.path == TOKEN_PATH) {
+            (Some(OutageKind::RefusesAddresses), _) => {
+                MockResponse::typed(403, "text/html", "Forbidden")
+            }
             (Some(OutageKind::Unavailable | OutageKind::RefusesConnections), _)
             | (Some(OutageKind::TokenServiceFails), true) => MockResponse::refusal(503),
             (Some(OutageKind::Hangs), _) | (Some(OutageKind::TokenServiceHangs), true) => silence(),
@@ -162,6 +195,23 @@ impl FailingState {
             (_, true) => {
                 let token = format!(r#"{{"token":"{ANONYMOUS_TOKEN}","expires_in":300}}"#);
                 MockResponse::typed(200, "application/json", token)
+            }
+            (Some(OutageKind::DatabaseFails), false) if repository.is_some() => empty_challenge(),
+            (Some(OutageKind::StorageFails), false)
+                if repository.is_some() && self.admits(request) =>
+            {
+                MockResponse::refusal(502)
+            }
+            (Some(OutageKind::StorageHangs), false)
+                if repository.is_some() && self.admits(request) =>
+            {
+                silence()
+            }
+            (None, false) if token == Some(MALFORMED_TOKEN) || repository == Some(BROKEN) => {
+                MockResponse::refusal(500)
+            }
+            (None, false) if repository.is_some_and(|it| PROVOKING.contains(&it)) => {
+                empty_challenge()
             }
             (None, false) if self.admits(request) => content.respond(request),
             (Some(OutageKind::Limits), false) if repository_of(request).is_some() => {

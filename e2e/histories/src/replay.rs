@@ -7,15 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use darner_api::outage::OutageVerdict;
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
-use darner_mock::MockRequest;
 use futures_util::future::join_all;
 
-use crate::check::{NodeClients, Violation, WrongContent};
+use crate::check::{NodeClients, Violation};
 use crate::event::{
     AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind, Login, Member,
-    Opening, Outage, OutageKind, Topology, Withdrawal,
+    Opening, Outage, OutageKind, REGISTRIES, Topology, Withdrawal,
 };
-use crate::exceptions::{ExceptionFacts, KnownException, excuse_refusal};
 use crate::forecast;
 use crate::model::{ClusterModel, Expectation};
 use crate::nodes::{AgingNodes, SMALL_STORE};
@@ -28,6 +26,8 @@ const LAYER_SIZE: usize = 40 << 10;
 const NOTICED_WITHIN: Duration = Duration::from_secs(6);
 /// The cluster knows by then of a pull.
 const ANNOUNCED_WITHIN: Duration = Duration::from_millis(500);
+/// The same beside a disturbed member, for which the proof of a shared base layer may wait.
+const ANNOUNCED_BESIDE_DISTURBANCE: Duration = Duration::from_secs(10);
 /// The nodes have done by then what a jump of the clocks has made due.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(4);
 
@@ -36,14 +36,11 @@ pub(super) struct HistoryReplay {
     registries: Arc<Registries>,
     images: BTreeMap<DrawnImage, TestImage>,
     model: ClusterModel,
-    facts: ExceptionFacts,
     /// The simulated time by which the cluster has noticed the last change of its members.
     settled_at: Duration,
     /// The same for the last pull.
     announced_at: Duration,
     has_hung: bool,
-    /// The exception for each failure that one has excused.
-    pub(super) excused: Vec<KnownException>,
 }
 
 impl HistoryReplay {
@@ -54,11 +51,9 @@ impl HistoryReplay {
             registries,
             images: BTreeMap::new(),
             model: ClusterModel::new(topology, opening),
-            facts: ExceptionFacts::default(),
             settled_at: NOTICED_WITHIN,
             announced_at: Duration::ZERO,
             has_hung: false,
-            excused: Vec::new(),
         })
     }
 
@@ -138,7 +133,6 @@ impl HistoryReplay {
 
     fn record(&mut self, event: &AgingEvent) {
         self.model.apply(event);
-        self.facts.apply(event, &self.model);
         self.has_hung |= self
             .model
             .outage
@@ -231,7 +225,13 @@ impl HistoryReplay {
         };
         let pull = clients.pull(runtime, name, login, std::slice::from_ref(&name.image));
         self.nodes.simulation.run(pull)?;
-        self.announced_at = self.now() + ANNOUNCED_WITHIN;
+        let is_disturbed = !self.model.disturbed.is_empty();
+        self.announced_at = self.now()
+            + if is_disturbed {
+                ANNOUNCED_BESIDE_DISTURBANCE
+            } else {
+                ANNOUNCED_WITHIN
+            };
         Ok(())
     }
 
@@ -283,26 +283,25 @@ impl HistoryReplay {
         let mut violations = Vec::new();
         for (repository, max_heads) in limits {
             let mut requests = self.registries.requests_about(*repository);
-            requests.retain(|it| it.is_manifest() && !is_probe(it));
+            requests.retain(|it| it.is_manifest());
             let (heads, gets): (Vec<_>, Vec<_>) = requests.iter().partition(|it| it.is_head());
             let mut add = |text| violations.push(Violation::in_repository(*repository, text));
             for get in gets {
                 add(format!("a renewal has sent GET {}", get.path));
             }
-            if heads.len() > *max_heads {
+            if heads.len() > max_heads + self.registries.probes(repository.registry) {
                 let paths: Vec<_> = heads.iter().map(|it| &it.path).collect();
                 add(format!(
                     "renewals may cost {max_heads} HEADs, but sent {paths:?}"
                 ));
             }
         }
-        let (mut probes, mut refused) = (0, Vec::new());
+        let probes: usize = REGISTRIES.iter().map(|it| self.registries.probes(it)).sum();
+        let mut refused = Vec::new();
         for repository in BTreeSet::from_iter(self.images.keys().map(|it| it.repository())) {
-            let requests = self.registries.requests_about(repository).into_iter();
             if self.model.is_private(repository) {
-                refused.extend(requests.map(|it| it.path));
-            } else {
-                probes += requests.filter(is_probe).count();
+                let requests = self.registries.requests_about(repository);
+                refused.extend(requests.into_iter().map(|it| it.path));
             }
         }
         if probes > refused.len() {
@@ -318,9 +317,9 @@ impl HistoryReplay {
         let verdicts = forecast::verdicts(&mut self.nodes, &self.images)?;
         self.apply(&AgingEvent::OutageBegins([OutageKind::Unavailable; 2]))?;
         let mut violations = Vec::new();
-        for (name, expectation) in self.model.expectations(node) {
-            let is_promised = matches!(&expectation, Expectation::Served(images) if *images == [name.image])
-                && self.facts.excuse(&self.model, name).is_none();
+        for (name, expectation) in self.model.expectations(node, Login::Anonymous) {
+            let is_promised =
+                matches!(&expectation, Expectation::Served(images) if *images == [name.image]);
             let text = match verdicts.get(&name) {
                 None if is_promised && !name.is_digest => "the forecast lacks it".to_owned(),
                 Some((OutageVerdict::No, why)) if is_promised => format!("a wrong no: {why}"),
@@ -334,7 +333,10 @@ impl HistoryReplay {
         let promised = verdicts.iter().filter(|(_, it)| it.0 == OutageVerdict::Yes);
         let promised = Vec::from_iter(promised.map(|(name, _)| (*name, vec![name.image])));
         let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
-        let failures = self.nodes.simulation.run(clients.pull_all(&promised));
+        let failures = self
+            .nodes
+            .simulation
+            .run(clients.pull_all(&promised, Login::Anonymous));
         let wrong = failures
             .into_iter()
             .map(|(name, error)| Violation::of_name(name, format!("a wrong yes: {error:#}")));
@@ -344,7 +346,7 @@ impl HistoryReplay {
 
     fn check(&mut self, node: DrawnNode) -> Vec<Violation> {
         let (mut served, mut withheld) = (Vec::new(), Vec::new());
-        for (name, expectation) in self.model.expectations(node) {
+        for (name, expectation) in self.model.expectations(node, Login::Anonymous) {
             match expectation {
                 Expectation::Served(images) => served.push((name, images)),
                 Expectation::ServedIfStored(seeds) => {
@@ -368,12 +370,12 @@ impl HistoryReplay {
                 && self.model.disturbed.is_empty()
         };
         let compared = withheld.iter().rfind(is_comparable);
-        let revealed = compared.and_then(|it| {
-            Some((
-                *it,
-                self.nodes.simulation.run(clients.compare_refusals(*it))?,
-            ))
-        });
+        let simulation = &mut self.nodes.simulation;
+        let mut violations =
+            Vec::from_iter(compared.and_then(|it| simulation.run(clients.compare_refusals(*it))));
+        if self.model.outage.is_none() {
+            violations.extend(simulation.run(clients.provoke(&withheld)));
+        }
         // The first pull on a node waits longest for a hanging registry. Other requests would show the hang sooner.
         let waits_longest = |(name, _): &(DrawnName, _)| {
             let hangs = self
@@ -386,34 +388,22 @@ impl HistoryReplay {
             .iter()
             .position(waits_longest)
             .map(|at| served.remove(at));
-        let first_failures = self
-            .nodes
-            .simulation
-            .run(clients.pull_all(first.as_slice()));
-        let (failures, mut violations) = self.nodes.simulation.run(async {
+        if let Some((name, _)) = first.as_ref().filter(|_| self.model.disturbed.is_empty()) {
+            violations.extend(simulation.run(clients.check_first_wait(*name)));
+        }
+        let first_failures = simulation.run(clients.pull_all(first.as_slice(), Login::Anonymous));
+        let (failures, leaks) = simulation.run(async {
             tokio::join!(
-                clients.pull_all(&served),
+                clients.pull_all(&served, Login::Anonymous),
                 clients.check_closed(&self.model, &withheld)
             )
         });
-        if let Some((name, violation)) = revealed {
-            match excuse_refusal(&self.model, name) {
-                Some(exception) => self.excused.push(exception),
-                None => violations.push(violation),
-            }
-        }
-        for (name, error) in first_failures.into_iter().chain(failures) {
-            let is_wrong = error.is::<WrongContent>();
-            match self.facts.excuse(&self.model, name).filter(|_| !is_wrong) {
-                Some(exception) => self.excused.push(exception),
-                None => violations.push(Violation::of_name(name, format!("{error:#}"))),
-            }
-        }
+        let of_members = self.model.served_only_to_members(node);
+        let of_members = simulation.run(clients.pull_all(&of_members, Login::Member));
+        let failures = [first_failures, failures, of_members].into_iter().flatten();
+        violations.extend(leaks);
+        violations
+            .extend(failures.map(|(name, error)| Violation::of_name(name, format!("{error:#}"))));
         violations
     }
-}
-
-/// After a refusal, a node asks about another repository to see whether the registry refuses everyone. No history has this tag.
-fn is_probe(request: &MockRequest) -> bool {
-    request.is_head() && request.path.ends_with("/manifests/latest")
 }

@@ -11,7 +11,6 @@ use tracing_subscriber::fmt::format::Writer;
 
 use crate::check::Violation;
 use crate::event::AgingEvent;
-use crate::exceptions::KnownException;
 use crate::history::History;
 use crate::replay::HistoryReplay;
 use crate::simulation::{elapsed, host_name};
@@ -23,8 +22,7 @@ thread_local! {
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns the exception for each failure that one has excused.
-pub(super) fn run(history: &History) -> Result<Vec<KnownException>> {
+pub(super) fn run(history: &History) -> Result<()> {
     observe_nodes();
     HAS_PANICKED.set(false);
     let mut replay = HistoryReplay::start(history.topology, history.opening)?;
@@ -50,7 +48,7 @@ pub(super) fn run(history: &History) -> Result<Vec<KnownException>> {
             );
         }
     }
-    Ok(replay.excused)
+    Ok(())
 }
 
 /// Leaves out the events of images that share neither repository nor base layer with the first violation.

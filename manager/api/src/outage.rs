@@ -20,6 +20,9 @@ pub struct OutageForecast {
     pub verdict: OutageVerdict,
     /// One sentence, such as "41 of 44 images would still pull".
     pub summary: String,
+    /// The kind of outage that the forecast is for. Missing from managers up to 0.5.0.
+    #[serde(default)]
+    pub assumption: String,
     /// The number of images.
     pub images: usize,
     /// Those that would still pull.
@@ -49,7 +52,7 @@ pub enum OutageVerdict {
 pub struct ImageForecast {
     /// The name with its tag, or with its digest if no tag resolves to the image. Only a digest if no name is known.
     pub image: String,
-    /// What the name resolves to.
+    /// What the name resolves to; empty for an image that has bypassed the mirrors.
     pub digest: String,
     /// Whether the image is not known to be public.
     pub private: bool,

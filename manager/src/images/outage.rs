@@ -4,7 +4,7 @@
 //! the reports, [`repository`] combines them as a new node would, and [`texts`] explains the result. Where a node that would have
 //! a say is silent, the verdict is "unknown".
 //!
-//! An image is listed if a runtime has it, or if the stores have all of it. Other remains of old images are of no interest.
+//! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have all of it. Other remains of old images are of no interest.
 
 mod cluster;
 mod repository;
@@ -38,10 +38,27 @@ pub struct ForecastNode {
 #[derive(Debug, Clone)]
 pub struct ForecastQuestion {
     pub nodes: Vec<ForecastNode>,
+    /// Those that runtimes have lately pulled past their mirrors.
+    pub bypassed: Vec<BypassedImage>,
     pub name: Option<String>,
     pub visibility: Visibility,
     pub mirror_image: Option<ImageName>,
     pub now_ms: u64,
+}
+
+#[derive(Debug, Clone)]
+pub struct BypassedImage {
+    pub name: ImageName,
+    pub is_private: bool,
+}
+
+/// Tells apart the reasons that share an [`OutageCause`], since released commands cannot parse a new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CauseDetail {
+    Bypassed,
+    NeverAnswered,
+    UnknownToSeeds,
+    Expired,
 }
 
 /// The result for one name in one cluster.
@@ -49,13 +66,15 @@ pub struct ForecastQuestion {
 struct NameForecast<'a> {
     /// `None` for an image without a known name.
     name: Option<(&'a Repository, Reference)>,
-    digest: Digest,
+    /// `None` for an image that has bypassed the mirrors.
+    digest: Option<Digest>,
     is_private: bool,
     is_in_use: bool,
     /// It was public, and the registry no longer has it.
     is_deleted: bool,
     /// The number of nodes that would give out its scarcest layer.
     outcome: Result<usize, OutageCause>,
+    detail: Option<CauseDetail>,
 }
 
 impl NameForecast<'_> {
@@ -64,8 +83,12 @@ impl NameForecast<'_> {
             Some((repository, reference)) => {
                 ImageName::new((*repository).clone(), reference.clone()).to_string()
             }
-            None => self.digest.to_string(),
+            None => self.digest_text(),
         }
+    }
+
+    fn digest_text(&self) -> String {
+        self.digest.map(|it| it.to_string()).unwrap_or_default()
     }
 
     /// The lower, the worse.
@@ -91,6 +114,22 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
         let known = names.entry(found.text()).or_insert_with(|| found.clone());
         if found.rank() < known.rank() {
             *known = found;
+        }
+    }
+    let held: HashSet<_> = names.values().filter_map(|it| it.digest).collect();
+    for BypassedImage { name, is_private } in &question.bypassed {
+        if !matches!(name.reference, Reference::Digest(digest) if held.contains(&digest)) {
+            names
+                .entry(name.to_string())
+                .or_insert_with(|| NameForecast {
+                    name: Some((&name.repository, name.reference.clone())),
+                    digest: None,
+                    is_private: *is_private,
+                    is_in_use: true,
+                    is_deleted: false,
+                    outcome: Err(OutageCause::LayersMissing),
+                    detail: Some(CauseDetail::Bypassed),
+                });
         }
     }
     let is_hidden =
@@ -138,6 +177,7 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
             _ => OutageVerdict::Unknown,
         },
         summary: texts::summary(items.len(), pullable, failing, question.name.is_some()),
+        assumption: texts::ASSUMPTION.to_owned(),
         images: items.len(),
         pullable,
         items,
@@ -161,7 +201,7 @@ fn is_named(text: &str, found: &NameForecast<'_>, wanted: &str) -> bool {
             .rsplit_once(':')
             .filter(|it| !it.1.contains('/'))
             .map_or(name, |it| it.0);
-        return found.digest.to_string() == digest && ends_in(&repository.to_string(), name);
+        return found.digest_text() == digest && ends_in(&repository.to_string(), name);
     }
     if wanted
         .rsplit('/')
@@ -183,7 +223,7 @@ fn item(image: String, found: &NameForecast<'_>) -> ImageForecast {
         .map(|cause| texts::explain(cause, &image, found))
         .unzip();
     ImageForecast {
-        digest: found.digest.to_string(),
+        digest: found.digest_text(),
         private: found.is_private,
         in_use: found.is_in_use,
         verdict: cause.map_or(OutageVerdict::Yes, OutageCause::verdict),

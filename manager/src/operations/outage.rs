@@ -1,7 +1,14 @@
 //! The forecast of a registry outage. For a viewer it covers only public images.
 
+use std::collections::HashSet;
+
 use darner_api::members::NodePresence;
 use darner_api::outage::{OutageForecast, OutageQuery};
+use darner_api::pulls::query::PullFilter;
+use darner_api::pulls::views::PullView;
+use darner_proto::name::Reference;
+use darner_proto::oci::ImageName;
+use darner_proto::pulls::PullOutcome;
 use darner_service::clock::now_ms;
 
 use super::Api;
@@ -9,8 +16,13 @@ use super::health::unscheduled;
 use super::images::{MAX_NAME, visibility_of, wait_for_reports};
 use super::problem::Problem;
 use super::roles::Viewer;
-use crate::images::outage::{ForecastNode, ForecastQuestion, forecast};
+use crate::images::Visibility;
+use crate::images::outage::{BypassedImage, ForecastNode, ForecastQuestion, forecast};
 use crate::membership::MemberKey;
+
+const BYPASSED_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
+/// The latest pulls of that time that are read.
+const MAX_BYPASSED: usize = 1000;
 
 /// Which images would still pull on a new node, without credentials, if their registries responded with 503 now
 ///
@@ -66,6 +78,7 @@ pub(crate) async fn of_reported(
         }
     });
     let question = ForecastQuestion {
+        bypassed: bypassed(api, visibility_of(&caller), &nodes).await?,
         nodes,
         name,
         visibility: visibility_of(&caller),
@@ -74,4 +87,33 @@ pub(crate) async fn of_reported(
     };
     let computed = tokio::task::spawn_blocking(move || forecast(&question)).await;
     computed.map_err(|_| Problem::unavailable("the forecast has failed; see the manager's log"))
+}
+
+/// The images that these nodes have lately pulled past their mirrors.
+async fn bypassed(
+    api: &Api,
+    visibility: Visibility,
+    nodes: &[ForecastNode],
+) -> Result<Vec<BypassedImage>, Problem> {
+    let filter = PullFilter {
+        outcome: Some(PullOutcome::Bypassed),
+        since_ms: Some(now_ms().saturating_sub(BYPASSED_WITHIN_MS)),
+        ..PullFilter::default()
+    };
+    let up: HashSet<_> = nodes.iter().map(|it| it.key.id.as_str()).collect();
+    let pulls = api.pulls.list(visibility, &filter, MAX_BYPASSED).await?;
+    let images = pulls
+        .into_iter()
+        .filter(|it| up.contains(&*it.node))
+        .filter_map(|PullView { record, .. }| {
+            let by_digest = record.index.or(record.digest).map(Reference::Digest);
+            Some(BypassedImage {
+                name: ImageName::new(
+                    record.repository,
+                    record.tag.map(Reference::Tag).or(by_digest)?,
+                ),
+                is_private: record.private,
+            })
+        });
+    Ok(images.collect())
 }

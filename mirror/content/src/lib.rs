@@ -15,6 +15,7 @@
 //! | [`protection`] | keep pods from displacing the records of what other clients use |
 //! | [`renewals`] | keep the names of held images ready for an outage |
 //! | [`outage`] | open listed private images while their registry is down |
+//! | [`held_answers`] | tell operators while held content stands in for a failing registry |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | [`holders`] | list the nodes that hold a blob |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
@@ -22,6 +23,7 @@
 mod blocks;
 pub mod chunks;
 mod failed_names;
+pub mod held_answers;
 pub mod held_manifest;
 mod holders;
 mod image_source;
@@ -30,6 +32,7 @@ mod no_storage;
 pub mod observer;
 mod open;
 pub mod outage;
+mod own_request;
 mod peek;
 pub mod prefetch;
 mod private;
@@ -119,6 +122,7 @@ struct ContentServiceInner {
     proofs: proofs::ProofState,
     used_names: protection::UsedNames,
     outage: outage::OutageCover,
+    held_answers: held_answers::HeldAnswers,
     decisions: DecisionMetrics,
 }
 
@@ -249,6 +253,7 @@ impl ContentService {
             proofs: Default::default(),
             used_names: Default::default(),
             outage,
+            held_answers: Default::default(),
             decisions: DecisionMetrics::new(metrics),
         }))
     }

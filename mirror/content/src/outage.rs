@@ -1,7 +1,7 @@
 //! Opens the private images that `[registry] open_in_outage` lists, while their registry is down.
 //!
 //! Each request is first resolved as without the setting, and any answer of the registry stands. After a failure, the node asks
-//! the holders. It uses their answers only if its own [probe](darner_mirror_upstream::Upstream::probe_down) finds the registry
+//! the holders. It uses their answers only if its own [probe](darner_mirror_upstream::Upstream::probe) finds the registry
 //! down, and a holder answers only if its probe does too. No credential counts, since cloud registries give each node its own.
 //!
 //! | module | its job |
@@ -11,11 +11,13 @@
 //! | [`holder`] | what this node may give out |
 //! | [`give`] | reads that, for a peer or for this node's client |
 //! | [`received`] | turns an answer into a descriptor, and keeps it as private content |
+//! | [`base_layers`] | links the layers that a runtime does not request |
 //! | [`keys`], [`announce`] | how holders are found without telling schedulers a name |
 //! | [`runtime_view`] | what containerd has, and under which names |
 //! | [`report`] | what the manager needs for `darner images --outage` |
 
 mod announce;
+mod base_layers;
 mod give;
 mod holder;
 mod keys;
@@ -27,9 +29,8 @@ mod search;
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use darner_mirror_upstream::{ProbeVerdict, RegistryReach, Upstream};
+use darner_mirror_upstream::{PrivateOpening, RegistryReach, Upstream};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository};
 use darner_proto::outage::scope::{RepositoryPattern, is_listed};
@@ -46,16 +47,15 @@ use prometheus_client::metrics::family::Family;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::own_request::OwnRequest;
+use crate::resolve::{AnswerBasis, CallAnswer};
 use crate::resolve_call::ResolveCall;
-use crate::{ContentService, Descriptor, ResolutionReason, ResolveError};
+use crate::{ContentService, Descriptor, ResolveError, ServedFrom};
 pub use announce::OutageChanges;
 use occasion::{Occasion, OutageClient};
 pub(crate) use received::GivenBlob;
 pub use runtime_view::RuntimeView;
 use search::{OutageFind, OutageSearch};
-
-/// A search begins beside a request that takes this long, so that the probes of a hanging registry end within the client's time.
-const SEARCH_AFTER: Duration = Duration::from_secs(1);
 
 /// The settings and the state of this node. Clones share them.
 #[derive(Debug, Clone)]
@@ -123,7 +123,7 @@ impl OutageCover {
     pub fn problem(&self) -> Option<String> {
         let names = Vec::from_iter(self.0.assumed_down.iter().map(RegistryName::as_str)).join(", ");
         (!names.is_empty()).then(|| {
-            format!("[registry] assume_down (the chart's assumeDown) opens the listed private images of {names} to every client; remove it when the outage is over")
+            format!("[registry] assume_down (the chart's assumeDown) takes {names} for down, so every client gets its held public images and those of open_in_outage despite a 401; remove it when the outage is over")
         })
     }
 
@@ -137,10 +137,6 @@ impl OutageCover {
     fn is_assumed_down(&self, upstream: &Upstream) -> bool {
         self.0.assumed_down.contains(upstream.name())
     }
-
-    async fn is_down(&self, upstream: &Upstream) -> bool {
-        self.is_assumed_down(upstream) || upstream.probe_down().await != ProbeVerdict::Answers
-    }
 }
 
 impl ContentService {
@@ -148,6 +144,24 @@ impl ContentService {
         self.0.private.is_some()
             && is_listed(&self.0.outage.0.patterns, repository)
             && !self.is_repository_blocked(repository)
+    }
+
+    /// A registry that has never answered this node may work for its runtime, so this node's probe shows nothing. If seeds have
+    /// read it for this node, their probes count instead.
+    async fn may_give_out(&self, upstream: &Upstream, repository: &Repository) -> bool {
+        self.is_answered_by(upstream)
+            || self
+                .0
+                .public
+                .parts()
+                .store
+                .registries()
+                .contains(&repository.registry)
+                && self.0.resolver.seeds_find_down(repository).boxed().await
+    }
+
+    fn is_answered_by(&self, upstream: &Upstream) -> bool {
+        upstream.status(None).has_answered || self.0.outage.is_assumed_down(upstream)
     }
 
     /// A look-up for another node has failed. In an outage, each layer of a listed repository brings another one, which is not worth retries.
@@ -160,78 +174,99 @@ impl ContentService {
     }
 
     /// Resolves a request for a listed repository.
-    pub(crate) async fn resolve_or_open(
-        &self,
-        call: ResolveCall<'_>,
-        why: &mut ResolutionReason,
-    ) -> Result<Descriptor, ResolveError> {
+    pub(crate) async fn resolve_or_open(&self, call: ResolveCall<'_>) -> CallAnswer {
         let (repository, target, upstream) = (call.repository, call.target, &call.upstream.clone());
         let (began_at, has_followed_challenge) = (Instant::now(), call.has_followed_challenge());
         let mut client = OutageClient {
             is_assumed_down: self.0.outage.is_assumed_down(upstream),
             has_followed_challenge,
             has_no_route: false,
+            request: OwnRequest::NotSent,
             returns_with_token: call.caller.issues_tokens,
             may_be_shown_other_image: matches!(target, ResolveTarget::Manifest(Reference::Tag(_)))
                 && call.may_have_account()
                 && !upstream.is_same_for_all(),
         };
-        let is_head = call.caller.is_head;
+        let (is_head, progress) = (call.caller.is_head, call.progress.clone());
         let search = OutageSearch::new(self, upstream, repository, call.deadline());
         let found = search.run(target).boxed().shared();
         let in_place_of_overdue = async {
             let is_silent = || {
-                upstream.was_probe_silent() || upstream.status(None).reach != RegistryReach::Open
+                let status = upstream.status(None);
+                status.health.is_silent() || status.reach != RegistryReach::Open
             };
             if !is_silent() {
-                sleep(SEARCH_AFTER).await;
+                sleep(timeouts::PROBE_AFTER_WAIT).await;
             }
             let found = found.clone().await.filter(OutageFind::has_content)?;
-            let wait = if is_silent() {
+            // A registry that still checks access gets its whole time for that.
+            let checks_access = found.opening == PrivateOpening::AfterFailedContent;
+            let wait = if is_silent() && !checks_access {
                 timeouts::HANGING_REGISTRY
             } else {
                 timeouts::SLOW_REGISTRY
             };
             sleep_until(began_at + wait).await;
-            Some(found)
+            (!checks_access || progress.get() == OwnRequest::Sent).then_some(found)
         };
         let own = tokio::select! {
             biased;
-            own = self.resolve_opened(call, why).boxed() => Ok(own),
+            own = self.resolve_opened(call).boxed() => Ok(own),
             Some(found) = in_place_of_overdue => Err(found),
         };
         let found = match own {
             Err(found) => found,
             Ok(own) => {
+                client.request = progress.get();
                 client.returns_with_token &=
-                    !leaves_token_to_client(upstream, repository, &own).await;
-                client.has_no_route = own.as_ref().is_err_and(ResolveError::is_not_found)
+                    !leaves_token_to_client(upstream, repository, &own.result).await;
+                client.has_no_route = own.result.as_ref().is_err_and(ResolveError::is_not_found)
                     && found.clone().await.is_some()
                     && upstream.check_route().boxed().await.is_err();
-                let Some(occasion) = Occasion::of(&own, *why, client) else {
+                let Some(occasion) = Occasion::of(own.result.as_ref().map(|_| own.basis), client)
+                else {
                     return own;
                 };
-                match found.await.filter(|found| occasion.yields_to(found)) {
+                match found
+                    .await
+                    .filter(|found| occasion.yields_to(found, client.request))
+                {
                     None => return own,
                     Some(found) if found.has_content() => found,
                     Some(found) => {
-                        *why = found.reason();
                         let detail =
                             "a node knows that the registry has withdrawn or replaced the image";
-                        return Err(own.err().unwrap_or(ResolveError::Unavailable(
-                            FailureCause::Other.with_detail(detail),
-                        )));
+                        let withdrawn =
+                            ResolveError::Unavailable(FailureCause::Other.with_detail(detail));
+                        return CallAnswer {
+                            result: own.result.and(Err(withdrawn)),
+                            reason: found.reason(),
+                            basis: own.basis,
+                        };
                     }
                 }
             }
         };
-        *why = found.reason();
-        let content = self.describe_received(repository, target, found).await?;
-        if is_head && has_followed_challenge {
-            self.0.private_heads.insert(repository.clone(), ()).await;
+        let reason = found.reason();
+        let result = self.describe_received(repository, target, found).await;
+        if result.as_ref().is_ok_and(|it| {
+            it.manifest
+                .as_ref()
+                .is_some_and(|it| it.from != ServedFrom::Store)
+        }) {
+            upstream.record_answer_of_holder();
         }
-        self.0.outage.count("client");
-        Ok(content)
+        if result.is_ok() {
+            if is_head && has_followed_challenge {
+                self.0.private_heads.insert(repository.clone(), ()).await;
+            }
+            self.0.outage.count("client");
+        }
+        CallAnswer {
+            result,
+            reason,
+            basis: AnswerBasis::OpenedInOutage,
+        }
     }
 
     /// Whether the manifest is open to this node's clients now.
@@ -272,7 +307,7 @@ async fn leaves_token_to_client(
     let leaves = upstream
         .leaves_token_to_client(&repository.name, &headers)
         .boxed();
-    tokio::time::timeout(SEARCH_AFTER, leaves)
+    tokio::time::timeout(timeouts::PROBE_AFTER_WAIT, leaves)
         .await
         .unwrap_or(true)
 }

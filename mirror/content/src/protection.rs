@@ -161,7 +161,7 @@ impl ContentService {
     }
 
     /// Under overload the work is skipped, and a later use of the name repeats it.
-    fn in_background(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn in_background(&self, work: impl Future<Output = ()> + Send + 'static) {
         let Ok(permit) = self.0.used_names.tasks.clone().try_acquire_owned() else {
             return;
         };

@@ -6,7 +6,7 @@ use darner_mirror_upstream::{NO_REFERRERS, RequestBudget, referrers_tag};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::media_type::OCI_INDEX;
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{FailureCause, ResolveTarget};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
@@ -74,7 +74,13 @@ impl ContentService {
         deadline: Instant,
     ) -> Option<Bytes> {
         let list = target(subject)?;
-        let last = timeout_at(deadline, self.0.resolver.last_known(repository, &list)).await;
+        let last = timeout_at(
+            deadline,
+            self.0
+                .resolver
+                .last_known(repository, &list, FailureCause::Unreachable),
+        )
+        .await;
         match last.ok().flatten() {
             Some(last) => Some(last.content),
             None => Box::pin(self.is_open_in_outage(repository, *subject, deadline))

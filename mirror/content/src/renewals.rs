@@ -3,7 +3,7 @@
 //!
 //! It is the same for images in containerd, for those from before the install, and for the store of a Docker or Podman host.
 //!
-//! In an outage, other nodes take a tag from its first seed. That seed may have been away for a pull or a renewal, or may have
+//! In an outage, the seeds' records of a tag outrank those of its holders. Its first seed may have been away for a pull or a renewal, or may have
 //! lost its store. So a holder also names each tag to that seed, as soon as a scheduler lists it.
 
 mod held_names;

@@ -41,7 +41,7 @@
 //! Only silence, 5xx, 429 and invalid responses are outages, and only for the request that has met them. Private content then
 //! needs an earlier grant. A client with a login gets a tag's public image only if this node's anonymous requests fail too, and
 //! never if the registry has shown credentials another digest under that name. A refused or slow login is no outage,
-//! unless the registry treats anonymous clients the same.
+//! unless the registry treats anonymous clients the same, or a probe finds it down.
 //!
 //! A challenge is repeated from memory for up to an hour. If the repository turns public in that time, a runtime still sends its
 //! account, and so shares that account's outages. Checking for that would double the requests to a failing registry.
@@ -54,7 +54,9 @@ use std::time::Duration;
 use darner_mirror_resolve::access::checker::{AccessRequest, GrantedContent, OwnAnswer};
 use darner_mirror_resolve::access::is_basic;
 use darner_mirror_resolve::names::{LookupAnswer, PublicContent, RefusalKind};
-use darner_mirror_upstream::{LoginFailure, RequestBudget, UpstreamRefusal, Watched};
+use darner_mirror_upstream::{
+    DownCause, LoginFailure, RegistryHealth, RequestBudget, UpstreamRefusal, Watched,
+};
 use darner_proto::digest::Digest;
 use darner_proto::oci::manifest_digest;
 use darner_proto::peer::FailureCause;
@@ -132,6 +134,8 @@ pub(crate) trait AnswerSources: Sync {
     fn anonymous_request_fails(&self) -> BoxFuture<'_, bool>;
     /// A blob whose headers the client can have before the registry has confirmed its access.
     fn unchecked_blob(&self) -> BoxFuture<'_, Option<Resolved>>;
+    /// Probes the registry.
+    fn health(&self) -> BoxFuture<'_, RegistryHealth>;
     /// Withdraws the public record, which a refusal has contradicted.
     fn withdraw(&self) -> BoxFuture<'_, ()>;
 }
@@ -275,7 +279,7 @@ impl<'a> Resolution<'a> {
             OwnReply::LoginFailed(LoginFailure::Refused(status)) => {
                 let refusal = ResolveError::Refused(UpstreamRefusal::of_status(status));
                 let refused = (Resolved::Failed(refusal), ResolutionReason::LoginRefused);
-                self.public_while_refusing_everyone().unwrap_or(refused)
+                self.public_despite(status).await.unwrap_or(refused)
             }
             // Neither a slow login nor a wait in this node's queue shows an outage.
             OwnReply::LoginFailed(
@@ -337,24 +341,34 @@ impl<'a> Resolution<'a> {
                 _ => {}
             }
         }
-        let is_about_access = matches!(refusal.status.as_u16(), 401 | 403);
-        let public = self
-            .public_while_refusing_everyone()
-            .filter(|_| is_about_access);
+        let public = match refusal.status.as_u16() {
+            401 | 403 => self.public_despite(refusal.status).await,
+            _ => None,
+        };
         public.unwrap_or((
             Resolved::Failed(ResolveError::Refused(refusal)),
             ResolutionReason::OwnRequestRefused,
         ))
     }
 
-    /// The refusal of this client says nothing if the look-up has found that the registry refuses everyone.
-    fn public_while_refusing_everyone(&self) -> Option<Decision> {
-        match &self.shared.get()?.answer {
-            LookupAnswer::Found(found) if found.outage == Some(FailureCause::RefusesAll) => {
-                self.usable_in_outage(found)
-            }
-            _ => None,
-        }
+    /// The public image for a refused client, if the refusal says nothing about that client.
+    async fn public_despite(&self, status: StatusCode) -> Option<Decision> {
+        self.has_verdict.store(true, Ordering::Relaxed);
+        (self.shared.initialized() || self.may_be_public()).then_some(())?;
+        let LookupAnswer::Found(found) = &self.shared(LookupPurpose::Recheck).await.answer else {
+            return None;
+        };
+        let is_forbidden = status == StatusCode::FORBIDDEN;
+        let is_failure = match found.outage {
+            Some(FailureCause::RefusesAll) => true,
+            None | Some(FailureCause::RateLimited) if !is_forbidden => false,
+            failure => match self.sources.health().await {
+                RegistryHealth::RefusingNode => is_forbidden,
+                RegistryHealth::Down(DownCause::Assumed) => status == StatusCode::UNAUTHORIZED,
+                health => health.is_down() && failure.is_some() && !is_forbidden,
+            },
+        };
+        self.usable_in_outage(found).filter(|_| is_failure)
     }
 
     /// A runtime that goes to the registry's token service would meet an outage there, where the mirror cannot help.

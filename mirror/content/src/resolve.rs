@@ -13,7 +13,7 @@ use darner_mirror_resolve::served_from::ManifestBytes;
 use darner_mirror_upstream::{RequestBudget, RequestedObject, UpstreamRefusal, present_name};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_proto::peer::{FailureCause, LookupFailure, RegistryOutage, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
@@ -25,6 +25,7 @@ use prometheus_client::metrics::family::Family;
 use tokio::time::{Instant, timeout_at};
 
 use crate::blocks::refuse_resolved;
+use crate::own_request::OwnRequest;
 use crate::resolution::{AnswerSources as _, Resolved};
 use crate::resolve_call::ResolveCall;
 use crate::{ContentService, Descriptor, Freshness, ResolutionReason};
@@ -85,7 +86,52 @@ pub enum ResolveError {
     Unavailable(LookupFailure),
 }
 
+type Explained = (Result<Descriptor, ResolveError>, ResolutionReason);
+
+/// The result of one [`ResolveCall`]. The reason is only for logs and records.
+pub(crate) struct CallAnswer {
+    pub(crate) result: Result<Descriptor, ResolveError>,
+    pub(crate) reason: ResolutionReason,
+    pub(crate) basis: AnswerBasis,
+}
+
+/// On what ground a client gets content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AnswerBasis {
+    /// The registry's answer, or a record that is still fresh.
+    Current,
+    /// The public answer, since the client's own request or the anonymous one has failed in this way.
+    HeldPublic(Option<RegistryOutage>),
+    EarlierGrant,
+    OpenedInOutage,
+}
+
+impl AnswerBasis {
+    fn of(resolved: &Resolved, own: OwnRequest) -> Self {
+        match resolved {
+            Resolved::PrivateInOutage(_) | Resolved::Unchecked(..) => Self::EarlierGrant,
+            Resolved::Public(found) if found.stale => {
+                Self::HeldPublic(found.outage.and_then(FailureCause::outage))
+            }
+            Resolved::Public(_) if !matches!(own, OwnRequest::NotSent | OwnRequest::Granted) => {
+                Self::HeldPublic(None)
+            }
+            _ => Self::Current,
+        }
+    }
+}
+
 impl ResolveError {
+    /// Whether the registry has failed the request, or has not answered it within the client's time.
+    fn is_outage(&self) -> bool {
+        match self {
+            Self::Unavailable(LookupFailure { cause, .. }) | Self::AccessUnknown(Some(cause)) => {
+                cause.outage().is_some() || *cause == FailureCause::Pending
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         match self {
             Self::Refused(refusal) => refusal.is_not_found(),
@@ -159,13 +205,9 @@ impl ContentService {
         caller: Caller,
     ) -> BoxFuture<'a, (Result<Descriptor, ResolveError>, ResolutionReason)> {
         Box::pin(async move {
-            let (kind, is_head, mut why) =
-                (caller.kind, caller.is_head, ResolutionReason::NotMirrored);
+            let (kind, is_head) = (caller.kind, caller.is_head);
             let has_login = caller.login.as_ref().map(|it| it.account().is_some());
-            let resolved = self
-                .resolve_name(repository, target, caller, &mut why)
-                .boxed()
-                .await;
+            let (resolved, mut why) = self.resolve_name(repository, target, caller).boxed().await;
             if matches!(resolved, Err(ResolveError::Blocked)) {
                 why = ResolutionReason::Blocked;
             }
@@ -175,39 +217,40 @@ impl ContentService {
         })
     }
 
-    /// Each step that decides the answer sets `why`.
     async fn resolve_name(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         caller: Caller,
-        why: &mut ResolutionReason,
-    ) -> Result<Descriptor, ResolveError> {
-        self.refuse_blocked(repository, target)?;
+    ) -> Explained {
+        if let Err(blocked) = self.refuse_blocked(repository, target) {
+            return (Err(blocked), ResolutionReason::Blocked);
+        }
         if caller.kind == CallerKind::PublicOnly {
-            return Box::pin(self.resolve_upstream(repository, target, caller, why)).await;
+            return Box::pin(self.resolve_upstream(repository, target, caller)).await;
         }
         let (name, deadline) = ((repository, target), caller.budget.deadline());
+        let describe = async |imported: &Result<_, ResolveError>| {
+            let imported = imported.as_ref().map_err(ResolveError::clone)?;
+            Box::pin(self.describe_imported(name, imported, deadline)).await
+        };
         if let Some(imported) = self.0.imports.find(repository, target) {
-            *why = ResolutionReason::Imported;
-            let imported = imported?;
-            return match Box::pin(self.describe_imported(name, &imported, deadline)).await {
-                Err(ResolveError::Unavailable(_)) => {
+            return match (describe(&imported).await, imported) {
+                (Err(ResolveError::Unavailable(_)), Ok(imported)) => {
                     let by_digest = target.by_digest(imported.digest);
-                    Box::pin(self.resolve_upstream(repository, &by_digest, caller, why)).await
+                    Box::pin(self.resolve_upstream(repository, &by_digest, caller)).await
                 }
-                described => described,
+                (described, _) => (described, ResolutionReason::Imported),
             };
         }
-        let resolved = self.resolve_upstream(repository, target, caller, why).await;
+        let explained = self.resolve_upstream(repository, target, caller).await;
         // A node that has just started may have got the list of imports meanwhile.
-        if let Err(ResolveError::Unavailable(_)) = resolved
+        if let Err(ResolveError::Unavailable(_)) = explained.0
             && let Some(imported) = self.0.imports.find(repository, target)
         {
-            *why = ResolutionReason::Imported;
-            return Box::pin(self.describe_imported(name, &imported?, deadline)).await;
+            return (describe(&imported).await, ResolutionReason::Imported);
         }
-        resolved
+        explained
     }
 
     async fn resolve_upstream(
@@ -215,51 +258,73 @@ impl ContentService {
         repository: &Repository,
         target: &ResolveTarget,
         caller: Caller,
-        why: &mut ResolutionReason,
-    ) -> Result<Descriptor, ResolveError> {
-        let call = ResolveCall::new(self, (repository, target), caller, false)?;
+    ) -> Explained {
+        let call = match ResolveCall::new(self, (repository, target), caller, false) {
+            Ok(call) => call,
+            Err(error) => return (Err(error), ResolutionReason::NotMirrored),
+        };
         let must_log_in =
             call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
-        let (kind, budget) = (call.kind, call.caller.budget.clone());
-        let asked_ms = now_ms();
-        let resolved = if call.caller.is_own_client && self.opens_in_outage(repository) {
-            self.resolve_or_open(call, why).boxed().await
+        let (kind, budget, progress) =
+            (call.kind, call.caller.budget.clone(), call.progress.clone());
+        let (asked_ms, is_listed) = (now_ms(), self.opens_in_outage(repository));
+        let of_listed = is_listed.then(|| call.caller.clone());
+        let answer = if call.caller.is_own_client && is_listed {
+            self.resolve_or_open(call).boxed().await
         } else {
-            self.resolve_opened(call, why).await
+            self.resolve_opened(call).await
         };
-        if let (Some(private), Err(ResolveError::Refused(refusal))) = (&self.0.private, &resolved)
-            && kind == CallerKind::WithCredentials
-            && *why == ResolutionReason::OwnRequestRefused
-        {
-            private
-                .checker
-                .record_withdrawal((repository, target), refusal.status, asked_ms)
-                .boxed()
-                .await;
+        let (resolved, mut why) = (answer.result, answer.reason);
+        match (&resolved, progress.get(), of_listed) {
+            (Ok(_), _, _) if answer.basis != AnswerBasis::Current => {
+                self.record_held_answer(repository)
+            }
+            (Ok(content), OwnRequest::Granted, Some(caller)) => {
+                self.link_held_layers(content, caller)
+            }
+            (Err(ResolveError::Refused(refusal)), OwnRequest::Refused, _)
+                if kind == CallerKind::WithCredentials =>
+            {
+                if let Some(private) = &self.0.private {
+                    let recorded = private.checker.record_withdrawal(
+                        (repository, target),
+                        refusal.status,
+                        asked_ms,
+                    );
+                    recorded.boxed().await;
+                }
+            }
+            _ => {}
         }
         let resolved = match resolved {
             Ok(content) => {
                 let proved = self.demand_proof(content, target, kind, &budget).await;
-                proved.inspect_err(|_| *why = ResolutionReason::Unproved)
+                proved.inspect_err(|_| why = ResolutionReason::Unproved)
             }
             failed => failed,
         };
         self.record_use((repository, target), kind, resolved.as_ref().ok())
             .await;
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
-            return resolved;
+            return (resolved, why);
         };
-        if let Ok(manifest) = &resolved
-            && let Some(present) = present_name(repository, &manifest.manifest_bytes())
-        {
-            self.0.blocked.record_rename(repository, present);
+        if let Ok(manifest) = &resolved {
+            if answer.basis == AnswerBasis::Current {
+                self.record_current_answer(repository);
+            }
+            if let Some(present) = present_name(repository, &manifest.manifest_bytes()) {
+                self.0.blocked.record_rename(repository, present);
+            }
         }
-        match &resolved {
+        let resolved = match &resolved {
             // The client is to log in, so that this node learns which digest to refuse after the tag.
             Err(error) if must_log_in && error.is_about_credentials() => resolved,
             _ if self.0.blocked.tag(repository, tag) => Err(ResolveError::Blocked),
+            // CRI-O fails an unsigned image on any other error. A policy that requires the signature still refuses the image.
+            Err(error) if error.is_outage() && is_signature_tag(tag) => Err(ResolveError::NotFound),
             _ => resolved,
-        }
+        };
+        (resolved, why)
     }
 
     /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same store.
@@ -276,52 +341,72 @@ impl ContentService {
             }
             self.refuse_blocked(repository, target)?;
             let call = ResolveCall::new(self, (repository, target), caller, true)?;
-            self.resolve_opened(call, &mut ResolutionReason::NotMirrored)
-                .await
+            self.resolve_opened(call).await.result
         })
     }
 
     /// In an open repository the operator's credentials come first. A client's own still count where those fail.
-    pub(crate) async fn resolve_opened(
-        &self,
-        mut call: ResolveCall<'_>,
-        why: &mut ResolutionReason,
-    ) -> Result<Descriptor, ResolveError> {
+    pub(crate) async fn resolve_opened(&self, mut call: ResolveCall<'_>) -> CallAnswer {
         let own_kind = call.kind;
         if !matches!(own_kind, CallerKind::Operator | CallerKind::PublicOnly)
             && call.upstream.opens(&call.repository.name)
         {
             call.kind = CallerKind::OfOpenRepository;
-            match Box::pin(self.describe(&call, why)).await {
-                Err(ResolveError::Blocked) => return Err(ResolveError::Blocked),
+            let answer = Box::pin(self.answer(&call)).await;
+            match &answer.result {
+                Ok(_) | Err(ResolveError::Blocked) => return answer,
                 Err(error)
                     if own_kind == CallerKind::WithCredentials || error.is_about_credentials() =>
                 {
                     call.kind = own_kind
                 }
-                resolved => return resolved,
+                Err(_) => return answer,
             }
         }
-        self.describe(&call, why).await
+        self.answer(&call).await
+    }
+
+    async fn answer(&self, call: &ResolveCall<'_>) -> CallAnswer {
+        let (resolved, reason) = call.run().await;
+        if call.kind != CallerKind::Operator {
+            self.0.decisions.count(&resolved);
+        }
+        let basis = AnswerBasis::of(&resolved, call.progress.get());
+        let result = self.describe(call, resolved).await;
+        // The operator has no other source.
+        let can_fall_back = call.kind != CallerKind::Operator && call.upstream.clients_fall_back();
+        let public_blob = result
+            .as_ref()
+            .ok()
+            .filter(|it| it.manifest.is_none() && !it.is_private);
+        if let Some(blob) = public_blob.filter(|_| can_fall_back && !call.caller.is_head)
+            && self.lacks_storage_for(&call.upstream, blob).await
+        {
+            return CallAnswer {
+                result: Err(ResolveError::Unavailable(FailureCause::Unreachable.into())),
+                reason: ResolutionReason::StorageUnreachable,
+                basis,
+            };
+        }
+        CallAnswer {
+            result,
+            reason,
+            basis,
+        }
     }
 
     async fn describe(
         &self,
         call: &ResolveCall<'_>,
-        why: &mut ResolutionReason,
+        resolved: Resolved,
     ) -> Result<Descriptor, ResolveError> {
         let (repository, target) = (call.repository, call.target);
-        let (resolved, reason) = call.run().await;
-        *why = reason;
-        if call.kind != CallerKind::Operator {
-            self.0.decisions.count(&resolved);
-        }
         let content = match resolved {
             Resolved::Public(found) => {
                 if let Some(private) = self.0.private.as_ref().filter(|_| !found.stale) {
                     let (checker, upstream) = (&private.checker, &call.upstream);
                     checker.tag_is_public(upstream, repository, target, found.digest);
-                    if reason == ResolutionReason::GrantedPublic
+                    if call.progress.get() == OwnRequest::Granted
                         && let Some(old) = checker.tagged(repository, target)
                         && call.grant().await.is_some()
                     {
@@ -359,17 +444,6 @@ impl ContentService {
             target,
             &content.registry_digest(),
         )?;
-        // The operator has no other source.
-        let can_fall_back = call.kind != CallerKind::Operator && call.upstream.clients_fall_back();
-        let reads_public_blob =
-            content.manifest.is_none() && !content.is_private && !call.caller.is_head;
-        if can_fall_back
-            && reads_public_blob
-            && self.lacks_storage_for(&call.upstream, &content).await
-        {
-            *why = ResolutionReason::StorageUnreachable;
-            return Err(ResolveError::Unavailable(FailureCause::Unreachable.into()));
-        }
         Ok(content)
     }
 
@@ -511,6 +585,17 @@ impl ContentService {
             self.0.not_public.insert(repository.clone(), ()).await;
         }
     }
+}
+
+/// Whether Sigstore's clients keep a signature or an attestation under it.
+fn is_signature_tag(tag: &Tag) -> bool {
+    let parts = tag
+        .as_str()
+        .strip_prefix("sha256-")
+        .and_then(|it| it.split_once('.'));
+    parts.is_some_and(|(hex, kind)| {
+        Digest::from_hex("sha256", hex).is_ok() && matches!(kind, "sig" | "att" | "sbom")
+    })
 }
 
 /// Content that is requested by digest cannot be outdated.

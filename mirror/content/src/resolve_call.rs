@@ -12,8 +12,9 @@ use darner_mirror_resolve::access::logins::{ClientLogin, LoginEvidence, LoginOut
 use darner_mirror_resolve::access::renewal::{RenewingAccount, WaitingLogin};
 use darner_mirror_resolve::names::{Asker, LookupAnswer, PublicContent, RefusalKind, digest_of};
 use darner_mirror_upstream::{
-    ForwardedResponse, LoginFailure, MANIFEST_TYPES, MissingHost, RegistryReach, RegistryRequest,
-    RegistryStatus, RequestBudget, Upstream, UpstreamError, UpstreamRefusal, Watched,
+    ForwardedResponse, LoginFailure, MANIFEST_TYPES, MissingHost, PrivateOpening, RegistryHealth,
+    RegistryReach, RegistryRequest, RegistryStatus, RequestBudget, Upstream, UpstreamError,
+    UpstreamRefusal, Watched,
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
@@ -26,6 +27,7 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
+use crate::own_request::{OwnProgress, OwnRequest};
 use crate::resolution::{
     AnswerSources, ClientView, Decision, LookupPurpose, OwnReply, Resolution, ResolutionFacts,
     Resolved, SharedAnswer,
@@ -56,7 +58,7 @@ pub(crate) struct ResolveCall<'a> {
     /// What the caller counts as.
     pub(crate) kind: CallerKind,
     pub(crate) caller: Caller,
-
+    pub(crate) progress: OwnProgress,
     began_at: Instant,
     /// A manifest that lists the target is private, so the target goes to the same store.
     is_listed_as_private: bool,
@@ -89,7 +91,7 @@ impl<'a> ResolveCall<'a> {
             target,
             kind: caller.kind,
             caller,
-
+            progress: OwnProgress::default(),
             began_at: Instant::now(),
             is_listed_as_private,
             token_service_fails: OnceCell::new(),
@@ -98,7 +100,9 @@ impl<'a> ResolveCall<'a> {
 
     pub(crate) async fn run(&self) -> Decision {
         let facts = self.facts().await;
+        self.progress.set(OwnRequest::NotSent);
         if let Some(error) = self.failed_name(&facts).await {
+            self.progress.set(OwnRequest::Skipped);
             return (Resolved::Failed(error), ResolutionReason::ManifestFailed);
         }
         let (resolved, reason) = loop {
@@ -195,8 +199,14 @@ impl<'a> ResolveCall<'a> {
 
     async fn failed_name(&self, facts: &ResolutionFacts) -> Option<ResolveError> {
         let (service, name) = (&self.service.0, (self.repository, self.target));
+        // Listed content then opens only after its own request has failed.
+        let needs_request = || {
+            self.upstream.status(None).health.opens_private() == PrivateOpening::AfterFailedContent
+                && self.service.opens_in_outage(self.repository)
+        };
         if !matches!(facts.view, ClientView::Anonymous | ClientView::WithoutLogin)
             || self.resolves_name()
+            || needs_request()
         {
             return None;
         }
@@ -206,7 +216,11 @@ impl<'a> ResolveCall<'a> {
             .is_linked(self.repository, digest_of(self.target)?)
             || matches!(error, ResolveError::Unavailable(_))
                 && self
-                    .in_time(service.resolver.last_known(self.repository, self.target))
+                    .in_time(service.resolver.last_known(
+                        self.repository,
+                        self.target,
+                        FailureCause::Unreachable,
+                    ))
                     .await
                     .flatten()
                     .is_some();
@@ -348,6 +362,11 @@ impl<'a> ResolveCall<'a> {
         } else {
             Default::default()
         };
+        let stands_for_own = purpose == LookupPurpose::InPlaceOfOwn
+            && !matches!(facts.view, ClientView::Credentials | ClientView::Operator);
+        if stands_for_own {
+            self.progress.set(OwnRequest::Sent);
+        }
         let answer = timeout_at(self.deadline() - reserved, answer).await;
         let answer = match answer {
             Ok(answer) => answer,
@@ -355,6 +374,13 @@ impl<'a> ResolveCall<'a> {
                 .await
                 .unwrap_or(FailureCause::Pending.into()),
         };
+        if stands_for_own {
+            self.progress.set(
+                answer
+                    .failure()
+                    .map_or(OwnRequest::NotSent, OwnRequest::Failed),
+            );
+        }
         if matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository)
         {
             self.service.remember_private(repository, self.kind).await;
@@ -399,11 +425,11 @@ impl<'a> ResolveCall<'a> {
         if !self.is_silent() {
             return None;
         }
-        let last_known = self
-            .service
-            .0
-            .resolver
-            .last_known(self.repository, self.target);
+        let last_known = self.service.0.resolver.last_known(
+            self.repository,
+            self.target,
+            FailureCause::TimedOut,
+        );
         let found = timeout(LAST_KNOWN_WAIT, last_known).await.ok()??;
         Some(LookupAnswer::Found(PublicContent {
             stale: true,
@@ -527,6 +553,19 @@ impl<'a> ResolveCall<'a> {
     }
 
     async fn own_reply(&self, budget: RequestBudget) -> OwnReply {
+        self.progress.set(OwnRequest::SigningIn);
+        let reply = self.send_own(budget).await;
+        self.progress.set(match &reply {
+            OwnReply::Answer(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) => OwnRequest::Granted,
+            OwnReply::Answer(OwnAnswer::Refused(_)) => OwnRequest::Refused,
+            OwnReply::Answer(OwnAnswer::Outage(cause)) => OwnRequest::Failed(*cause),
+            OwnReply::NoCredentials(_) => OwnRequest::NotSent,
+            OwnReply::KnownChallenge(_) | OwnReply::LoginFailed(_) => OwnRequest::SigningIn,
+        });
+        reply
+    }
+
+    async fn send_own(&self, budget: RequestBudget) -> OwnReply {
         if self.kind == CallerKind::Anonymous
             && self.login().is_none()
             && let Some(challenge) = self.known_challenge().await
@@ -542,6 +581,7 @@ impl<'a> ResolveCall<'a> {
         };
         let budget = &budget;
         let send = |credential: Option<HeaderValue>| async move {
+            self.progress.set(OwnRequest::Sent);
             let answer = self.in_time(async {
                 match checker.ask(self.request(credential.clone()), budget).await {
                     OwnAnswer::Refused(refusal) if self.is_of_gateway(&refusal).await => {
@@ -605,7 +645,8 @@ impl<'a> ResolveCall<'a> {
     }
 
     async fn is_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
-        if !refusal.is_not_found() {
+        // The check of access has already done that for a digest.
+        if !refusal.is_not_found() || digest_of(self.target).is_some() {
             return false;
         }
         // The refusal would withdraw a listed name on the nodes that hold it.
@@ -697,6 +738,11 @@ impl AnswerSources for ResolveCall<'_> {
             let size = self.checker()?.expected_size(&request, digest).await?;
             Some(Resolved::Unchecked(Box::new(request), size))
         })
+    }
+
+    fn health(&self) -> BoxFuture<'_, RegistryHealth> {
+        let health = self.in_time(self.service.0.resolver.health(self.repository));
+        Box::pin(health.map(|it| it.unwrap_or(RegistryHealth::Healthy)))
     }
 
     fn withdraw(&self) -> BoxFuture<'_, ()> {

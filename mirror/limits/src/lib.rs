@@ -58,8 +58,8 @@ pub mod upstream {
     pub const MAX_REPLY: usize = 1 << 20;
     /// Hosts without an entry of their own that metrics and reports name. They share a keep-alive with the configured ones.
     pub const MAX_NAMED_HOSTS: usize = 16;
-    /// Names of held images that a node keeps ready for an outage. A node rarely has more than a few hundred images.
-    pub const MAX_RENEWED_NAMES: usize = 1000;
+    /// Names of held images that a node renews in one hourly round. A node rarely has more than a few hundred images.
+    pub const MAX_RENEWALS_PER_ROUND: usize = 1000;
 }
 
 /// Responses of web servers.

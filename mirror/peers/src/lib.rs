@@ -180,6 +180,7 @@ pub fn server(
             post(proofs::excerpt),
         )
         .route(&format!("{PATH_PREFIX}/outage"), post(outage::answer))
+        .route(&format!("{PATH_PREFIX}/registry"), post(outage::registry))
         .route(
             &format!("{PATH_PREFIX}/tasks/{{task}}/public"),
             get(outage::public_blob),

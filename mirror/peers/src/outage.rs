@@ -17,14 +17,17 @@ pub(crate) async fn answer(
 ) -> Result<Vec<u8>, PieceRefusal> {
     let name: wire::ResolveRequest = message(body, MAX_REQUEST).await?;
     let name = ResolveRequest::try_from(name)?;
-    encoded(
-        Box::pin(
-            serving
-                .content
-                .answer_in_outage(&name.repository, &name.target),
-        )
-        .await,
-    )
+    encoded(Box::pin(serving.content.answer_in_outage(&name)).await)
+}
+
+/// `POST /registry`
+pub(crate) async fn registry(
+    State(serving): State<PeerServerState>,
+    body: Body,
+) -> Result<Vec<u8>, PieceRefusal> {
+    let question: wire::RegistryQuestion = message(body, MAX_REQUEST).await?;
+    let knowledge = serving.resolver.knowledge(&question.try_into()?).await;
+    Ok(wire::RegistryKnowledge::from(&knowledge).encode_to_vec())
 }
 
 /// `GET /tasks/<digest>/public`

@@ -81,7 +81,7 @@ impl RegistryCall<'_> {
         };
         self.unavailable_by(
             &format!(
-                "{cause}, and the content is not held here, or is private (see open_in_outage)"
+                "{cause}, and the content is not held here, or is private. An outage is covered for public images that any node has pulled, within tag_stale if that is set, and for private ones in open_in_outage"
             ),
             problem,
         )

@@ -166,7 +166,11 @@ impl RegistryFront {
 
     pub(crate) async fn cached_list(&self, call: &RegistryCall<'_>) -> Option<Reply> {
         let key = &ListKey::of(call);
-        let max_age = self.upstreams.get(&key.repository.registry)?.tag_stale();
+        let max_age = self
+            .upstreams
+            .get(&key.repository.registry)?
+            .tag_stale()
+            .unwrap_or(darner_mirror_content::MAX_STALE_AGE);
         let cached = self.last_lists.0.get(key).await?;
         if cached.at.elapsed() >= max_age || self.is_outdated(call, &cached.list) {
             return None;

@@ -15,7 +15,7 @@ use darner_mirror_frontend::layers::pulls;
 use darner_mirror_frontend::respond::{self, ContentCall, Reply, conditions, insert};
 use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::name::{Reference, RegistryName};
-use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_proto::peer::{FailureCause, LookupFailure, RegistryOutage, ResolveTarget};
 use darner_proto::pulls::PullProblem;
 use tokio::time::Instant;
 
@@ -271,7 +271,10 @@ impl RegistryFront {
             ResolveError::Refused(refusal) => self.pass_refusal(call, refusal),
             ResolveError::AccessUnknown(cause) => {
                 self.failed(RequestFailure::Forwarding);
-                let why = cause.map_or_else(String::new, |cause| format!(": {cause}"));
+                let why = cause.map_or_else(String::new, |cause| match cause.outage() {
+                    Some(RegistryOutage::Down) => format!(": {cause}. An outage is covered for private images in open_in_outage that any node holds"),
+                    _ => format!(": {cause}"),
+                });
                 let problem = cause.and_then(|cause| self.connect_problem(call, cause));
                 Err(call
                     .unavailable_by(&format!("access to it cannot be checked now{why}"), problem))

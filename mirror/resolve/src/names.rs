@@ -12,7 +12,8 @@
 //! |---|---|
 //! | [`lookup`] | asks the owners, the registry and the records in turn |
 //! | [`registry`], [`refusals`] | the requests of one check at the registry, and what they mean |
-//! | [`outage_probe`] | tells an outage from a refusal |
+//! | [`outage_probe`], [`knowledge`] | tell an outage from a refusal, and give probes their manifests |
+//! | [`last_known`], [`whole_image`] | collect the nodes' records after a failure |
 //! | [`renewal`], [`learning`] | keep the names of held images ready for an outage |
 //! | [`nodes`], [`owners`] | other nodes, and which of them are trusted |
 //! | [`records`], [`freshness`], [`withdrawals`] | this node's store |
@@ -21,6 +22,8 @@ mod answer;
 mod children;
 mod coalescing;
 mod freshness;
+mod knowledge;
+mod last_known;
 mod learning;
 mod lookup;
 mod nodes;
@@ -33,6 +36,7 @@ mod renewal;
 mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
+mod whole_image;
 mod withdrawals;
 
 use std::sync::Arc;
@@ -48,7 +52,6 @@ use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
@@ -58,12 +61,14 @@ pub use answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
 pub use children::links;
 use coalescing::{NODE_PACING, UPSTREAM_PACING};
 pub use freshness::MAX_STALE_AGE;
+use knowledge::NodeKnowledge;
 pub use learning::{LearnImageOutcome, RuntimeManifest};
 use nodes::OtherNodes;
-use records::{Records, StalenessLimit, public_stale_for};
+use records::{Records, StalenessLimit};
 use registry::{CheckMethod, RegistryChecks};
 use renewal::RenewalChecks;
 pub use renewal::{HeldName, RENEWAL_INTERVAL, RenewalOutcome};
+pub use whole_image::{ImageParts, state_of_image};
 
 /// As a size in the store.
 pub const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
@@ -79,6 +84,7 @@ pub struct Resolver {
     /// Copies of another seed's records. They cause no request to the registry, which would cause the next copy.
     copies: Arc<Flights<(Repository, ResolveTarget), LookupAnswer>>,
     renewals: Arc<RenewalChecks>,
+    knowledge: Arc<NodeKnowledge>,
     starting_until: Instant,
 }
 
@@ -102,6 +108,7 @@ impl Resolver {
         upstreams: &Upstreams,
         swarm: &SwarmHandle,
         peers: Peers,
+        takes_tags_only_from_seeds: bool,
         shutdown: &ProcessShutdown,
     ) -> Self {
         let records = Records::new(store, upstreams, swarm);
@@ -110,8 +117,15 @@ impl Resolver {
             swarm: swarm.clone(),
             peers,
             shutdown: shutdown.clone(),
+            takes_tags_only_from_seeds,
         };
+        let knowledge = Arc::new(NodeKnowledge {
+            nodes: nodes.clone(),
+            listed: Default::default(),
+        });
+        upstreams.probe_manifests_of(Arc::downgrade(&knowledge) as _);
         Self {
+            knowledge,
             registry: RegistryChecks::new(&nodes),
             nodes: Arc::new(nodes),
             lookups: Arc::new(Flights::new(shutdown)),
@@ -190,27 +204,18 @@ impl Resolver {
         &'a self,
         repository: &'a Repository,
         target: &'a ResolveTarget,
+        cause: FailureCause,
     ) -> BoxFuture<'a, Option<PublicContent>> {
-        Box::pin(async move {
-            let nodes = &self.nodes;
-            let last_known = || {
-                nodes
-                    .last_known(repository, target, FailureCause::Unreachable)
-                    .boxed()
-            };
-            let known = last_known().await;
-            // No look-up has asked the seeds, which may decline a registry that no setting names.
-            if known.is_none()
-                && nodes.has_seeds(repository)
-                && !nodes.records.upstreams.is_named(&repository.registry)
-            {
-                nodes.ask_seeds(repository, target).boxed().await;
-                if nodes.swarm.seeds_decline(repository) {
-                    return last_known().await;
-                }
-            }
-            known
-        })
+        Box::pin(self.nodes.last_known(repository, target, cause.into()))
+    }
+
+    pub fn takes_tags_only_from_seeds(&self) -> bool {
+        self.nodes.takes_tags_only_from_seeds
+    }
+
+    /// Whether a seed has a part in the repository.
+    pub fn has_seeds(&self, repository: &Repository) -> bool {
+        self.nodes.has_seeds(repository)
     }
 
     /// Whether this node's records say that `target` was public, however long ago.
@@ -330,6 +335,28 @@ impl Resolver {
                 ResolveMode::Removed => {
                     self.held_only(repository, target, StalenessLimit::Removed)
                         .await
+                }
+                ResolveMode::OtherThan(newest) => {
+                    let found = match target {
+                        ResolveTarget::Manifest(Reference::Tag(tag)) => {
+                            self.nodes
+                                .records
+                                .held_other_than(repository, tag, &newest)
+                                .await
+                        }
+                        _ => None,
+                    };
+                    found.map_or(FailureCause::Other.into(), LookupAnswer::Found)
+                }
+                ResolveMode::Moved(held) => {
+                    drop(
+                        timeout_at(
+                            deadline,
+                            Box::pin(self.nodes.keep_move(repository, target, held)),
+                        )
+                        .await,
+                    );
+                    FailureCause::Pending.into()
                 }
                 ResolveMode::Learn => {
                     let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
@@ -475,6 +502,8 @@ pub fn background_budget() -> RequestBudget {
 /// outage.
 pub fn public_horizon_ms(upstreams: &Upstreams, repository: &Repository) -> u64 {
     let upstream = upstreams.get(&repository.registry);
-    let stale_for = upstream.map_or(MAX_STALE_AGE, |upstream| public_stale_for(&upstream));
-    now_ms().saturating_sub(freshness::millis(stale_for))
+    let tag_stale = upstream.map_or(Some(MAX_STALE_AGE), |upstream| upstream.tag_stale());
+    tag_stale.map_or(0, |it| {
+        now_ms().saturating_sub(freshness::millis(it.max(MAX_STALE_AGE)))
+    })
 }

@@ -1,6 +1,8 @@
 //! This node's part in the cluster: how it describes itself, how it finds the schedulers, and how
 //! they learn what it holds.
 
+use darner_proto::id::registry_key;
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -160,7 +162,10 @@ pub(super) fn inventory(
         sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
             let mut keys = listed.keys();
-            keys.extend(listed.repository_names().iter().map(repository_key));
+            let repositories = listed.repository_names();
+            let registries: HashSet<_> = repositories.iter().map(|it| &it.registry).collect();
+            keys.extend(repositories.iter().map(repository_key));
+            keys.extend(registries.into_iter().map(registry_key));
             keys.extend(listed.tag_keys());
             keys.extend(listed_offers.stored_tasks());
             keys.extend(listed_imports());
@@ -173,10 +178,9 @@ pub(super) fn inventory(
                 || offers.is_stored(key)
                 || outage.has_key(key)
                 || of_imports().contains(key)
-                || handle
-                    .repository_names()
-                    .iter()
-                    .any(|source| repository_key(source) == *key)
+                || handle.repository_names().iter().any(|source| {
+                    repository_key(source) == *key || registry_key(&source.registry) == *key
+                })
         }),
     }
 }

@@ -170,3 +170,17 @@ async fn a_login_keeps_its_grant_while_only_the_token_service_answers() {
         assert_ne!(status(other).await, 200);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signature_that_no_node_holds_is_missing_in_an_outage() {
+    let fake = MockRegistry::start();
+    let front = holding(&fake, 4).await;
+    fake.fail(Some(StatusCode::BAD_GATEWAY));
+    let signature = format!("sha256-{}.sig", "0".repeat(64));
+    for (tag, status) in [(&*signature, 404), ("v2", 503)] {
+        assert_eq!(
+            front.get(&format!("/v2/a/manifests/{tag}")).await.status(),
+            status
+        );
+    }
+}

@@ -245,13 +245,14 @@ async fn client_with_a_grant_gets_a_stale_tag_only_after_its_own_request_has_fai
         answer.headers().contains_key("warning")
     };
     assert!(stale().await);
-    let request_count = fake.asked("");
+    let request_count = fake.asked(tag);
     assert!(stale().await);
-    assert!(fake.asked("") >= request_count + 2);
+    assert!(fake.asked(tag) > request_count);
+    let request_count = fake.asked(tag);
     // The registry may grant access to another client now, so it is asked for each of its requests.
     let other = front.send(Method::GET, tag, &[BOB]).await;
     assert_eq!(other.status(), 503);
-    assert!(fake.asked("") > request_count);
+    assert!(fake.asked(tag) > request_count);
     // After one answer of the registry, it is asked for all clients again.
     fake.fail(None);
     assert_eq!(front.send(Method::GET, tag, &[BOB]).await.status(), 401);

@@ -147,6 +147,32 @@ impl ContentStore {
         public.collect()
     }
 
+    /// The manifests that the repository is known to have, the most recently linked first.
+    pub fn manifests_of(&self, repository: &Repository) -> Vec<Digest> {
+        let records = self.inner.records.lock();
+        let links = records
+            .repositories
+            .get(repository)
+            .into_iter()
+            .flat_map(|it| &it.links);
+        let manifests = links.filter(|(_, link)| link.record.manifest);
+        let mut manifests = Vec::from_iter(manifests.map(|(digest, link)| (link.set_at, *digest)));
+        drop(records);
+        manifests.sort_unstable();
+        manifests
+            .into_iter()
+            .rev()
+            .map(|(_, digest)| digest)
+            .collect()
+    }
+
+    /// The registries of which the store has a record or a withdrawal.
+    pub fn registries(&self) -> HashSet<RegistryName> {
+        let withdrawn = self.withdrawals().into_iter().map(|it| it.0);
+        let repositories = self.repository_names().into_iter().chain(withdrawn);
+        repositories.map(|it| it.registry).collect()
+    }
+
     /// The tags of a repository that upstream has resolved after `unix_ms`, and their digests.
     pub fn tags_checked_after(&self, repository: &Repository, unix_ms: u64) -> Vec<(Tag, Digest)> {
         let records = self.inner.records.lock();

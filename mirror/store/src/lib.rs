@@ -25,10 +25,12 @@ mod check;
 mod claims;
 mod content;
 mod disk;
+mod earlier_tags;
 mod encoding;
 mod error;
 mod events;
 mod failures;
+mod future_tags;
 mod group;
 mod hash_cache;
 mod imports;
@@ -302,7 +304,13 @@ impl ContentStore {
 
     /// What upstream last resolved a tag to.
     pub fn tag(&self, repository: &Repository, tag: &Tag) -> Option<TagRecord> {
-        self.inner.records.lock().tag(repository, tag, now_ms())
+        let read = || self.inner.records.lock().tag(repository, tag, now_ms());
+        let record = read()?;
+        if !future_tags::is_future(record.checked_ms, now_ms()) {
+            return Some(record);
+        }
+        self.demote_future_tags();
+        read()
     }
 
     /// Stores what upstream resolved a tag to. Like all methods that store records, it fails with
@@ -313,12 +321,15 @@ impl ContentStore {
         tag: &Tag,
         record: &TagRecord,
     ) -> Result<(), StoreError> {
+        let earlier = self.earlier_after_move(repository, tag, &record.digest);
         self.inner.record(|records| {
             let known = records.tag(repository, tag, now_ms());
             if known.is_none_or(|known| known.digest != record.digest) {
                 self.inner.name_changes.send_replace(());
             }
-            records.set_tag(repository, tag, record, now_ms())
+            let mut changes = records.set_tag(repository, tag, record, now_ms());
+            changes.extend(earlier.and_then(|it| records.set_earlier(repository, tag, it)));
+            changes
         })
     }
 

@@ -32,6 +32,11 @@ impl ContentStore {
         }
         exists
     }
+
+    /// Whether the record of `target` is protected, or with `None` any link of the repository.
+    pub fn is_protected(&self, repository: &Repository, target: Option<&ResolveTarget>) -> bool {
+        self.inner.records.lock().is_protected(repository, target)
+    }
 }
 
 impl StoreRecords {

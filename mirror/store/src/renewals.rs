@@ -16,7 +16,7 @@ use darner_service::clock::now_ms;
 
 use super::{ContentStore, StoreError};
 
-/// More than a node renews.
+/// Nodes find the holders of further tags by their repository.
 const MAX_ANNOUNCED_TAGS: usize = 2000;
 
 /// The names in a repository that a client other than a pod has used.
@@ -35,6 +35,8 @@ pub struct ProtectedTag {
     /// When upstream named the digest for a pull, in Unix milliseconds.
     pub checked_ms: u64,
     pub renewed_ms: Option<u64>,
+    /// The digest of its [earlier record](super::earlier_tags).
+    pub earlier: Option<Digest>,
 }
 
 impl ContentStore {
@@ -96,6 +98,7 @@ impl ContentStore {
                 digest: aged.record.digest,
                 checked_ms: aged.record.checked_ms,
                 renewed_ms: (aged.renewed_ms > 0).then_some(aged.renewed_ms),
+                earlier: aged.earlier.as_ref().map(|it| it.digest),
             });
             let links = entry.links.iter();
             let links = links.filter(|(_, link)| link.is_protected && link.record.manifest);

@@ -11,6 +11,7 @@ mod runtime;
 mod scrub;
 mod size;
 mod states;
+mod tags;
 
 use std::convert::Infallible;
 

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use darner_mirror_limits::upstream::MAX_HEADERS;
 use darner_proto::name::RegistryName;
-use darner_service::telemetry::with_causes;
 use darner_service::{pem, settings};
 use parking_lot::Mutex;
-use reqwest::{Client, ClientBuilder, Identity, redirect};
+use reqwest::{Client, ClientBuilder, Request, Response, redirect};
+use tokio::time::Instant;
 use url::Url;
 
 use super::connect::{Dialer, DialingClient};
+use super::contact::ConnectCause;
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
 use super::http_versions::HttpVersions;
@@ -25,6 +26,8 @@ const MAX_HEADERS_LENGTH: u32 = 1 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// The sets of a runtime's authorities for which one pool keeps clients.
 const MAX_TRUST_SETS: usize = 16;
+/// After a certificate error, CA certificates are read again unless they are newer than this. They have over 1 MiB.
+pub(super) const RELOAD_AFTER: Duration = Duration::from_secs(1);
 const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
 /// The HTTP clients for a registry and for the hosts that it redirects to.
@@ -34,6 +37,8 @@ pub(super) struct Clients {
     /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
     /// ones. Same as `home` if neither is configured.
     other_hosts: DialingClient,
+    /// When they read their CA certificates.
+    built_at: Instant,
 }
 
 /// An address guard with its HTTP clients. Clones share the connections.
@@ -133,6 +138,35 @@ impl GuardedConnectionPool {
         cached.push_back((of_runtime, versions, clients.clone()));
         Ok(clients)
     }
+
+    /// Sends a request with a `client` of this pool. The node's CAs may have changed, and a stale answer must not hide that. So after a
+    /// certificate error the request is repeated with a new client.
+    pub(super) async fn execute<Sending: Future<Output = reqwest::Result<Response>>>(
+        &self,
+        client: impl Fn() -> Result<DialingClient, UpstreamFault>,
+        request: Request,
+        send: impl Fn(DialingClient, Request) -> Sending,
+    ) -> Result<reqwest::Result<Response>, UpstreamFault> {
+        let again = request.try_clone();
+        let answer = send(client()?, request).await;
+        let is_untrusted = |error: &reqwest::Error| ConnectCause::of(error, false).is_about_trust();
+        let Some(again) = again.filter(|_| answer.as_ref().is_err_and(is_untrusted)) else {
+            return Ok(answer);
+        };
+        self.reload_trust();
+        Ok(Box::pin(send(client()?, again)).await)
+    }
+
+    /// Clients whose files cannot be read now are kept.
+    fn reload_trust(&self) {
+        for (of_runtime, versions, clients) in &mut *self.state.clients.lock() {
+            if clients.built_at.elapsed() >= RELOAD_AFTER
+                && let Ok(new) = Clients::new(&self.state, of_runtime.as_deref(), *versions)
+            {
+                *clients = new;
+            }
+        }
+    }
 }
 
 impl Clients {
@@ -142,7 +176,7 @@ impl Clients {
         of_runtime: Option<&str>,
         versions: HttpVersions,
     ) -> Result<Self, UpstreamFault> {
-        let identity = identity(&state.setup.settings)?;
+        let (identity, built_at) = (identity(&state.setup.settings)?, Instant::now());
         let configured = state.setup.authorities().pem()?;
         let listed = configured.as_deref().or(of_runtime);
         let other_hosts = client(state, versions, listed, ExtraTrustRoots::System, None)?;
@@ -157,7 +191,11 @@ impl Clients {
                 identity,
             )?,
         };
-        Ok(Self { home, other_hosts })
+        Ok(Self {
+            home,
+            other_hosts,
+            built_at,
+        })
     }
 
     /// The client for the registry itself (`home`), or for a redirect target.
@@ -175,37 +213,22 @@ fn client(
 ) -> Result<DialingClient, UpstreamFault> {
     let ConnectionPoolState { setup, dialer, .. } = state;
     let settings = &setup.settings;
-    let builder = || {
-        let builder = Client::builder()
-            .user_agent(USER_AGENT)
-            .redirect(redirect::Policy::none())
-            .referer(false)
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(settings.max_connections);
-        tolerant(versions.restrict(builder))
-    };
-    if let Some(listed) = listed {
-        let trust = trust::config(listed, extra_roots, identity)?;
-        let client = dialer.client(builder().tls_backend_preconfigured(versions.offer(trust)));
-        return client.map_err(UpstreamFault::Client);
-    }
-    let identity = identity
-        .map(|pem| Identity::from_pem(pem.as_bytes()))
-        .transpose();
-    let identity = identity.map_err(UpstreamFault::Client)?;
-    let builder = || match &identity {
-        Some(identity) => builder().identity(identity.clone()),
-        None => builder(),
-    };
-    match dialer.client(builder()) {
-        Ok(client) => Ok(client),
+    let builder = Client::builder()
+        .user_agent(USER_AGENT)
+        .redirect(redirect::Policy::none())
+        .referer(false)
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .pool_max_idle_per_host(settings.max_connections);
+    let builder = tolerant(versions.restrict(builder));
+    let builder = match trust::for_registry(listed, extra_roots, identity)? {
+        Some(trust) => builder.tls_backend_preconfigured(versions.offer(trust)),
         // A machine without certificates still reads from http:// upstreams and from peers.
-        Err(error) => {
-            tracing::warn!(registry = %settings.name, error = %with_causes(&error), "no system certificates: https upstreams will be refused; install ca-certificates or set ca_file");
-            let client = dialer.client(builder().tls_certs_only([]));
-            client.map_err(UpstreamFault::Client)
+        None => {
+            tracing::warn!(registry = %settings.name, "no system certificates: https upstreams will be refused; install ca-certificates or set ca_file");
+            builder.tls_certs_only([])
         }
-    }
+    };
+    dialer.client(builder).map_err(UpstreamFault::Client)
 }
 
 /// Parses response headers as leniently as curl and Go's clients.

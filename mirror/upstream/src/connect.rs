@@ -69,7 +69,7 @@ struct ConnectAttempt {
     url: Url,
     may_restart: bool,
     /// Why a simulated host has got no connection.
-    simulated_failure: Option<io::ErrorKind>,
+    simulated_failure: Option<(io::ErrorKind, Option<rustls::Error>)>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -203,7 +203,10 @@ impl DialingClient {
             match Box::pin(send_simulated(&*host, &request)).await {
                 Ok(response) => return Ok(response),
                 // Only the library can make its errors, so it meets the failure while connecting.
-                Err(error) => attempt.simulated_failure = Some(error.kind()),
+                Err(error) => {
+                    let of_tls = error.get_ref().and_then(|it| it.downcast_ref()).cloned();
+                    attempt.simulated_failure = Some((error.kind(), of_tls));
+                }
             }
         }
         ATTEMPT.scope(attempt, client.execute(request)).await
@@ -242,8 +245,8 @@ impl ConnectAttempt {
         self,
         connecting: impl Future<Output = Result<Connection, BoxError>>,
     ) -> Result<Connection, BoxError> {
-        if let Some(kind) = self.simulated_failure {
-            return Err(io::Error::from(kind).into());
+        if let Some((kind, of_tls)) = self.simulated_failure {
+            return Err(of_tls.map_or(kind.into(), io::Error::other).into());
         }
         let dialer = &self.dialer;
         let proxy = dialer.proxy(&self.url);

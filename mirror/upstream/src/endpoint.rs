@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::credentials::Keyring;
-use crate::down_probe::DownProbes;
 use crate::error::UpstreamFault;
+use crate::health::HealthOwner;
 use crate::known_challenges::KnownChallenges;
 use crate::request::{EndpointChoice, RegistryRequest};
 use crate::setup::UpstreamSetup;
@@ -31,7 +31,7 @@ pub(super) struct Endpoint {
     pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
     pub(super) challenges: KnownChallenges,
-    pub(super) down_probes: DownProbes,
+    pub(super) health: HealthOwner,
     pub(super) stop: CancellationToken,
     pub(super) is_cache: bool,
     demotion: Mutex<Backoff>,
@@ -46,13 +46,14 @@ impl Endpoint {
         setup: &UpstreamSetup,
         transport: RegistryTransport,
         is_cache: bool,
+        health: HealthOwner,
         stop: CancellationToken,
     ) -> Self {
         Self {
             tokens: Tokens::new(Keyring::new(setup, &transport.origin)),
             transport,
             challenges: KnownChallenges::default(),
-            down_probes: DownProbes::default(),
+            health,
             stop,
             is_cache,
             demotion: Mutex::default(),

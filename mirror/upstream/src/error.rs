@@ -71,6 +71,8 @@ pub(super) enum UpstreamFault {
     Storage(StatusCode),
     #[error("answered 404 Not Found also for /v2/, as a gateway without a route to it does")]
     Unrouted,
+    #[error("answered 401 with an empty challenge, as Harbor does without its database")]
+    EmptyChallenge,
     #[error("is not asked again for this request: {0}")]
     NotRepeated(FailureCause),
     #[error("is rate limiting this node{}", next_request(*.0))]
@@ -181,6 +183,7 @@ impl UpstreamFault {
             | Self::Short { .. }
             | Self::StaleCache
             | Self::Unrouted
+            | Self::EmptyChallenge
             | Self::NotRepeated(_)
             | Self::Stopping => UpstreamErrorKind::Unavailable,
             Self::Token(fault) if fault.is_refusal() => UpstreamErrorKind::Denied,
@@ -309,7 +312,11 @@ impl UpstreamFault {
     /// Whether the registry or its token service is unreachable or failing.
     pub(super) fn is_unreachable(&self) -> bool {
         match self {
-            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) | Self::Unrouted => true,
+            Self::Network(_)
+            | Self::Ended(..)
+            | Self::TimedOut(_)
+            | Self::Unrouted
+            | Self::EmptyChallenge => true,
             Self::NotRepeated(cause) => cause.outage() == Some(RegistryOutage::Down),
             // A token service that has never answered this node may well answer the runtime.
             Self::Connect(failure) => failure.role != HostRole::TokenService || failure.was_reached,
@@ -356,6 +363,7 @@ impl UpstreamFault {
     pub(super) fn cause(&self) -> FailureCause {
         match self {
             Self::Unrouted => FailureCause::NO_ROUTE,
+            Self::EmptyChallenge => FailureCause::RefusesWhileDown,
             Self::NotRepeated(cause) => *cause,
             Self::Status(status) | Self::Storage(status) => FailureCause::Status(status.as_u16()),
             Self::Limited(_) => FailureCause::RateLimited,

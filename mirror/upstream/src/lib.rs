@@ -10,7 +10,8 @@
 //! request, but the task verifies blob digests and the resolver decides access.
 //!
 //! Every request is a [`RegistryRequest`], and passes the layers of one [`service`]. [`failures`] has all that is remembered of
-//! failures, and [`token`] all tokens. A [`RequestBudget`] bounds the requests for one client, and tells when held content
+//! failures, [`health`] decides whether a registry is down, and [`token`] has all tokens.
+//! A [`RequestBudget`] bounds the requests for one client, and tells when held content
 //! may stand in for an answer.
 //!
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
@@ -29,13 +30,13 @@ mod content;
 mod credentials;
 pub mod diagnosis;
 mod dial;
-mod down_probe;
 mod endpoint;
 mod error;
 mod failures;
 pub mod files;
 mod forward;
 pub mod gzip;
+mod health;
 mod http_versions;
 pub mod hub;
 mod known_challenges;
@@ -99,9 +100,9 @@ pub use budget::{RequestBudget, Watched};
 pub use content::{BlobBody, FetchedManifest, ManifestHead};
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
-pub use down_probe::ProbeVerdict;
 pub use error::{UpstreamError, UpstreamErrorKind};
 pub use forward::ForwardedResponse;
+pub use health::{DownCause, FailingCause, ManifestKnowledge, PrivateOpening, RegistryHealth};
 pub use hub::listing::present_name;
 pub use limit::SlotKind;
 pub use lists::ForwardedList;
@@ -188,6 +189,7 @@ impl Upstreams {
             authorities,
             metrics: UpstreamMetrics::new(metrics),
             shutdown: shutdown.clone(),
+            health: Arc::default(),
         };
         let setups = settings.iter().map(UpstreamSetup::from).collect();
         let (table, faults) = UpstreamTable::default().with(setups, &factory);

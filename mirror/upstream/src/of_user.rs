@@ -32,6 +32,7 @@ impl UpstreamOfUser {
             authorities: Some(authorities),
             metrics: UpstreamMetrics::new(&MetricsRegistry::default()),
             shutdown: ProcessShutdown::default(),
+            health: Arc::default(),
         };
         let setup = UpstreamSetup {
             is_of_user: true,

@@ -3,25 +3,17 @@
 //! What follows from a name alone needs no [`Upstream`], since stored content may outlast the settings of its upstream.
 
 use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::{RegistryName, Repository, RepositoryName};
+use darner_proto::name::{RegistryName, Repository};
+use darner_proto::outage::knowledge::KnownManifest;
 
 use super::Upstream;
 use crate::credentials::HUB_HOSTS;
+use crate::endpoint::Endpoint;
 
 impl Upstream {
     /// Whether the registry is known to give every account what it gives anonymous clients.
     pub fn is_same_for_all(&self) -> bool {
         self.is_public() || self.is_hub()
-    }
-
-    /// A repository that is known to be public there.
-    pub fn public_witness(&self) -> Option<RepositoryName> {
-        let origin = &self.inner.registry.transport.origin;
-        origin
-            .is_known_as(&HUB_HOSTS)
-            .then_some("library/alpine")?
-            .parse()
-            .ok()
     }
 
     /// Whether a successful `HEAD` proves that the caller may read the content. Registries may check more for a `GET`.
@@ -49,6 +41,21 @@ impl Upstream {
 
     fn is_hub(&self) -> bool {
         self.inner.registry.transport.hub.is_some()
+    }
+}
+
+impl Endpoint {
+    /// A manifest that is public there, whatever the cluster has pulled.
+    pub(crate) fn built_in_manifest(&self) -> Option<KnownManifest> {
+        self.transport
+            .origin
+            .is_known_as(&HUB_HOSTS)
+            .then_some(())?;
+        Some(KnownManifest {
+            repository: "library/alpine".parse().ok()?,
+            reference: "latest".parse().ok()?,
+            is_public: true,
+        })
     }
 }
 

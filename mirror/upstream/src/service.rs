@@ -7,7 +7,7 @@
 //! | [`validation`] | checks the response; falls back from `HEAD` to `GET`, and from a range to the whole blob |
 //! | [`retry`] | repeats a request after a transient failure, within its [budget](crate::RequestBudget) |
 //! | [`slots`] | waits for a connection slot, and then times the registry |
-//! | [`gateway`] | tells a gateway without a route from a missing name |
+//! | [`gateway`] | tells a refusal from a failure that looks like one |
 //! | [`authentication`] | answers challenges |
 //! | [`redirects`] | follows redirects, and gives each host only its own credentials |
 //!

@@ -91,8 +91,8 @@ impl Upstream {
         self.inner.setup.settings.tag_ttl
     }
 
-    /// How long a stale tag is served while the registry is unreachable.
-    pub fn tag_stale(&self) -> Duration {
+    /// How long a stale tag is served while the registry is unreachable, if the operator has limited that.
+    pub fn tag_stale(&self) -> Option<Duration> {
         self.inner.setup.settings.tag_stale
     }
 

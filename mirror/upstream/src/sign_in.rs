@@ -21,7 +21,7 @@ use super::credentials::RegistryCredential;
 use super::error::UpstreamFault;
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, Upstream};
-use crate::request::{RegistryRequest, RequestedObject, UpstreamResponse};
+use crate::request::{RegistryRequest, RequestedObject};
 use crate::service::retry::RetryPauses;
 use crate::token_request;
 use crate::token_request::MAX_LIFE;
@@ -142,38 +142,6 @@ impl Upstream {
                 LoginFailure::TokenService(error.failure_cause())
             })
         })
-    }
-
-    /// Whether the registry itself lets a new anonymous client read a repository. A cached token may still work after the registry has
-    /// stopped issuing them.
-    pub async fn allows_anonymous_reads(&self, repository: &RepositoryName) -> bool {
-        let probe = async {
-            let request = any_manifest(repository)?;
-            let UpstreamResponse {
-                status, headers, ..
-            } = self.send(request.clone()).await?;
-            let transport = &self.inner.registry.transport;
-            let Some(challenge) = Challenge::of(&transport.origin, &headers)? else {
-                return Ok(status);
-            };
-            let token = answer(
-                transport,
-                Some(&transport.origin.repository(repository)),
-                &challenge,
-                None,
-            )
-            .await?;
-            Ok::<_, UpstreamFault>(
-                self.send(request.authorized(token.map(|it| it.header), None))
-                    .await?
-                    .status,
-            )
-        };
-        match probe.await {
-            Ok(status) => !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
-            // A 429 means that access was granted.
-            Err(fault) => fault.is_limit(),
-        }
     }
 
     /// The registry's challenge; `None` if it requires no authentication.

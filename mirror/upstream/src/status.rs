@@ -5,7 +5,7 @@ use std::time::Duration;
 use darner_proto::name::RepositoryName;
 use tokio::time::Instant;
 
-use crate::Upstream;
+use crate::{RegistryHealth, Upstream};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RegistryStatus {
@@ -19,6 +19,10 @@ pub struct RegistryStatus {
     pub missing_host: Option<MissingHost>,
     /// Whether no setting names the registry, and it has never answered this node. It may need settings.
     pub is_out_of_reach: bool,
+    /// The verdict of the last [probe](Upstream::probe), however old.
+    pub health: RegistryHealth,
+    /// Whether it has ever sent this node content or a challenge, also before a restart.
+    pub has_answered: bool,
 }
 
 /// The state of the registry's own host.
@@ -62,6 +66,8 @@ impl Upstream {
             limited_for: failures.limited_for(&repository),
             missing_host: hosts.missing(),
             is_out_of_reach: self.inner.setup.is_unnamed && responded_at.is_none(),
+            health: self.inner.registry.health.last(),
+            has_answered: self.inner.registry.health.has_answered(),
         }
     }
 }

@@ -18,6 +18,7 @@ use super::setup::{Authorities, UpstreamSetup};
 use super::trust::RuntimeAuthorities;
 use super::unnamed::UnnamedRegistries;
 use super::wildcard::Wildcard;
+use crate::health::{HealthContext, HealthOwner};
 use crate::service::RegistryService;
 use crate::transport::RegistryTransport;
 
@@ -39,6 +40,7 @@ pub(super) struct RegistryClientFactory {
     pub(super) authorities: Option<Arc<dyn RuntimeAuthorities>>,
     pub(super) metrics: UpstreamMetrics,
     pub(super) shutdown: ProcessShutdown,
+    pub(super) health: Arc<HealthContext>,
 }
 
 impl UpstreamTable {
@@ -178,6 +180,7 @@ impl RegistryClientFactory {
                 setup,
                 transport,
                 is_cache,
+                HealthOwner::new(name, &self.health),
                 self.shutdown.cancellation(),
             )))
         };

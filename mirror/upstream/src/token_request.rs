@@ -96,6 +96,14 @@ pub(super) async fn fetch(
     if !response.status().is_success() {
         return Err(UpstreamFault::Status(response.status()));
     }
+    issued(transport, response).await
+}
+
+/// Reads the token in a successful response.
+pub(super) async fn issued(
+    transport: &RegistryTransport,
+    response: reqwest::Response,
+) -> Result<SignedIn, UpstreamFault> {
     let received = transport.counts.bytes(UpstreamRequestKind::Token);
     let body = UpstreamBody::new(response, received, CancellationToken::new(), None);
     let (header, life) = read(&body.document(MAX_REPLY).await?)?;

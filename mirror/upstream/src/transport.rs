@@ -183,18 +183,20 @@ impl RegistryTransport {
         }
         let is_large = outgoing.is_some_and(RegistryRequest::is_large_download);
         let versions = HttpVersions::for_request(request.url(), is_large);
-        let client = &versions.client(|versions| Ok(self.pool.clients_with(versions)?.at(home)))?;
+        let client = || versions.client(|versions| Ok(self.pool.clients_with(versions)?.at(home)));
         let (contact, sent_at) = (self.failures.hosts.of(request.url(), kind), Instant::now());
         let still_cut_off = contact.admit(outgoing)?;
-        let execute = async {
-            match &self.hub {
-                Some(hub) if home => Box::pin(hub.execute(client, request)).await,
-                _ => client.execute(request).await,
-            }
-        };
+        let execute = self
+            .pool
+            .execute(client, request, |client, request| async move {
+                match &self.hub {
+                    Some(hub) if home => Box::pin(hub.execute(&client, request)).await,
+                    _ => client.execute(request).await,
+                }
+            });
         let answer = tokio::select! {
             biased;
-            answer = execute => answer,
+            answer = execute => answer?,
             Some(fault) = still_cut_off => return Err(fault),
         };
         let status = answer.as_ref().ok().map(Response::status);

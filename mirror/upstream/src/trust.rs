@@ -6,10 +6,11 @@ use std::sync::Arc;
 use darner_proto::name::RegistryName;
 use darner_service::pem;
 use darner_service::trust::ListedCertVerifier;
-use rustls::ClientConfig;
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::ServerCertVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use rustls_platform_verifier::Verifier;
 use url::Url;
 
@@ -53,13 +54,36 @@ pub(super) fn config(
             Arc::new(chains.map_err(|_| no_authority)?)
         }
     };
+    with_verifier(ListedCertVerifier { chains, listed }, identity)
+}
+
+/// Like [`config`], with only the system's certificates if none are listed. `None` if the system has none.
+pub(super) fn for_registry(
+    listed: Option<&str>,
+    extra_roots: ExtraTrustRoots,
+    identity: Option<&str>,
+) -> Result<Option<ClientConfig>, UpstreamFault> {
+    match listed {
+        Some(listed) => config(listed, extra_roots, identity).map(Some),
+        None => {
+            let system = Verifier::new(Arc::new(default_provider())).ok();
+            system.map(|it| with_verifier(it, identity)).transpose()
+        }
+    }
+}
+
+fn with_verifier(
+    verifier: impl ServerCertVerifier + 'static,
+    identity: Option<&str>,
+) -> Result<ClientConfig, UpstreamFault> {
+    let provider = Arc::new(default_provider());
     let unusable =
         |_| UpstreamFault::Setup("its client_cert_file and client_key_file do not go together");
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(unusable)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ListedCertVerifier { chains, listed }));
+        .with_custom_certificate_verifier(Arc::new(ExpiryLast(verifier)));
     let config = match identity {
         None => config.with_no_client_auth(),
         Some(pem) => {
@@ -72,6 +96,58 @@ pub(super) fn config(
         }
     };
     Ok(config)
+}
+
+/// Reports a certificate as expired only if nothing else is wrong with it, since that counts as an outage. The library checks
+/// the dates before the issuer.
+#[derive(Debug)]
+struct ExpiryLast<V>(V);
+
+impl<V: ServerCertVerifier> ServerCertVerifier for ExpiryLast<V> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let verify = |at| {
+            self.0
+                .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, at)
+        };
+        verify(now).map_err(|error| match error {
+            rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+                not_after,
+                ..
+            }) => verify(not_after).err().unwrap_or(error),
+            other => other,
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
 }
 
 #[cfg(test)]

@@ -25,6 +25,8 @@ pub struct OutageReport {
     pub unnamed: Vec<Digest>,
     /// Whether repositories are left out. Each one is reported whole or not at all.
     pub is_truncated: bool,
+    /// False with `tags_only_from_seeds`, and for versions up to 0.5.0.
+    pub takes_tags_from_mirrors: bool,
 }
 
 /// Which rules give out a repository's images. One repository may have several kinds.
@@ -49,6 +51,8 @@ pub struct RepositoryStanding {
     pub seeds_decline: bool,
     /// The node shares no private content of the registry.
     pub is_kept_on_node: bool,
+    /// The registry has never answered the node, which therefore opens none of its private content.
+    pub is_never_answered: bool,
     pub tags: Vec<TagStanding>,
     pub images: Vec<ImageStanding>,
     /// The names that the registry has deleted or refused, and when.
@@ -104,6 +108,7 @@ impl RepositoryStanding {
             refused_ms: 0,
             seeds_decline: false,
             is_kept_on_node: false,
+            is_never_answered: false,
             tags: Vec::new(),
             images: Vec::new(),
             withdrawn: Vec::new(),
@@ -148,6 +153,7 @@ impl From<&OutageReport> for wire::OutageReport {
             repositories: report.repositories.iter().map(Into::into).collect(),
             unnamed: report.unnamed.iter().map(digest).collect(),
             truncated: report.is_truncated,
+            takes_tags_from_mirrors: report.takes_tags_from_mirrors,
         }
     }
 }
@@ -165,6 +171,7 @@ impl TryFrom<wire::OutageReport> for OutageReport {
                 .collect::<Result<_, _>>()?,
             repositories: all(report.repositories)?,
             is_truncated: report.truncated,
+            takes_tags_from_mirrors: report.takes_tags_from_mirrors,
         })
     }
 }
@@ -196,6 +203,7 @@ impl From<&RepositoryStanding> for wire::RepositoryStanding {
             refused_ms: standing.refused_ms,
             seeds_decline: standing.seeds_decline,
             kept_on_node: standing.is_kept_on_node,
+            never_answered: standing.is_never_answered,
             tags: standing.tags.iter().map(tag).collect(),
             images: standing.images.iter().map(Into::into).collect(),
             withdrawn: standing.withdrawn.iter().map(withdrawn).collect(),
@@ -228,6 +236,7 @@ impl TryFrom<wire::RepositoryStanding> for RepositoryStanding {
             refused_ms: standing.refused_ms,
             seeds_decline: standing.seeds_decline,
             is_kept_on_node: standing.kept_on_node,
+            is_never_answered: standing.never_answered,
             withdrawn: withdrawn.collect::<Result<_, Invalid>>()?,
             tags: all(standing.tags)?,
             images: all(standing.images)?,
@@ -371,6 +380,7 @@ mod tests {
                 repositories: vec![standing("r.test/team/app:1", StandingKind::Private, 1)],
                 unnamed: vec![Digest::sha256(b"b")],
                 is_truncated: true,
+                takes_tags_from_mirrors: true,
             };
             let mut bytes = wire::OutageReport::from(&report).encode_to_vec();
             prop_assert_eq!(parse(&bytes), Some(report));

@@ -48,11 +48,6 @@ fn outage_settings_have_effect(settings: &Settings, reader: &SettingsReader) {
         if name.clone().without_alias() != *name {
             let message = format!("{name} is another name of {DOCKER_HUB}: write {DOCKER_HUB}");
             reader.fault_of("registry.assume_down", message);
-        } else if !patterns.iter().any(|pattern| pattern.is_in(name)) {
-            let message = format!(
-                "opens nothing of {name}: list its repositories in [registry] open_in_outage, such as \"{name}/*\""
-            );
-            reader.fault_of("registry.assume_down", message);
         }
     }
 }

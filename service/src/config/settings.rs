@@ -122,9 +122,12 @@ settings! {
         /// Private repositories that every client may pull from the cluster while their registry is down:
         /// `["harbor.example/team/*"]`, or `["*"]`. Set it on all mirrors and seeds.
         open_in_outage: Vec<RepositoryPattern> = value(List, parse::names).or_empty(),
-        /// Registries that count as down for `open_in_outage` without a probe, even if they respond with 401. The node is
-        /// degraded while this is set.
+        /// Registries that count as down without a probe. Their 401 is a failure, so held public images and those of
+        /// `open_in_outage` are served. The node is degraded while this is set.
         assume_down: Vec<RegistryName> = value(List, parse::names).or_empty(),
+        /// Where seeds read a registry, takes its public tags only from them, even while it is down. Then a compromised mirror
+        /// cannot forge a tag, and a tag that no seed knows fails in an outage. Set it on all mirrors and seeds.
+        tags_only_from_seeds: bool = boolean().or(false),
     }
 
     /// `[[pin]]`. The manager checks the values, as it does for its API.

@@ -104,9 +104,9 @@ settings! {
         /// How long a resolved tag is cached. With `"0s"` a pull sees every completed push. Missing tags are never
         /// cached. Default: `"0s"`; for `huggingface.co` `"60s"`.
         tag_ttl: Duration = time(parse::duration).or_else(|_| name.as_ref().map(default_tag_ttl)),
-        /// How long stale tags are served in an outage, with a `Warning` header. It counts from the last pull, or from the last
-        /// check of a held image, which nodes make every six hours. Public content is served by digest as long, and at least a day.
-        tag_stale: Duration = time(parse::duration).or("24h"),
+        /// Limits how long stale tags are served in an outage, from the last pull or the last six-hourly check. Public content is
+        /// served by digest as long, and at least a day. Default: no limit for held images, and a day for models.
+        tag_stale: Option<Duration> = time(parse::duration).optional(),
         /// How long cached public content is served, with a `Warning` header, after the registry last had it. Not for
         /// registries that answer 404 for private content.
         keep_removed: Duration = time(parse::long_duration).or("0s"),

@@ -177,6 +177,8 @@ fn a_listed_image_opens_only_while_the_registry_is_down_for_everyone() {
         };
         pull_as_member(holder, &listed).await?;
         pull_as_member(holder, &other).await?;
+        // This manifest shows a probe that the registry works, while one repository fails.
+        pull_as_member(holder, &company.push("public/app", &["d"])).await?;
 
         company.fail(Some((503, "")));
         pull_without_login(receiver, &listed).await?;
@@ -231,6 +233,9 @@ fn a_manifest_opens_a_public_layer_and_no_layer_of_an_unlisted_repository() {
             company.push("team/app", &["base", "own"]),
             company.push("team/thief", &["secret"]),
         );
+        company
+            .content
+            .delete(&thief.repository, &bank.own_layers()?[0].digest);
         let mut cluster = company.cluster(scene, 3, listing).await?;
         let holder = &cluster.mirrors[0];
         pull(TestClient::new(holder, HOST)?, &public).await?;
@@ -513,4 +518,24 @@ async fn until_printed(scene: &Scene, arguments: &[&str], status: i32, text: &st
     wait::until_true(text, || check().is_ok())
         .await
         .or_else(|_| check())
+}
+
+#[test]
+fn a_node_is_degraded_while_it_serves_held_images() {
+    scene::run("held_images_degrade", async |scene| {
+        let company = Company::start();
+        let image = company.push("public/app", &["a"]);
+        let cluster = company.cluster(scene, 1, |_, settings| settings).await?;
+        let node = &cluster.mirrors[0];
+        for (failure, degraded) in [(None, 0.0), (Some((502, "")), 1.0), (None, 0.0)] {
+            company.fail(failure);
+            pull(TestClient::new(node, HOST)?, &image).await?;
+            let is_reported = async || {
+                let metrics = node.metrics().await.ok()?;
+                (metrics.sum("darner_degraded", r#"part="registry""#) == degraded).then_some(())
+            };
+            wait::until("the node's health", is_reported).await?;
+        }
+        Ok(())
+    });
 }

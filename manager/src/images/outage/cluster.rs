@@ -71,6 +71,12 @@ impl<'a> ClusterReports<'a> {
             self.nodes.iter().any(|it| is_seed(it)),
             self.scopes.iter().any(|it| it.1),
         );
+        let mut of_mirrors = self
+            .nodes
+            .iter()
+            .filter(|it| !is_seed(it) || !has_mirrors)
+            .filter_map(|it| it.report.as_deref());
+        let takes_tags_from_mirrors = of_mirrors.all(|it| it.takes_tags_from_mirrors);
         let mut found = Vec::new();
         for (repository, standings) in &self.repositories {
             let lists = Vec::from_iter(
@@ -103,6 +109,7 @@ impl<'a> ClusterReports<'a> {
                 is_listed_anywhere: of_mirrors().any(|lists| lists),
                 is_listed_everywhere: of_mirrors().all(|lists| lists),
                 has_seeds,
+                takes_tags_from_mirrors,
                 seeds_know_registry: self.seeded.contains(&repository.registry),
                 has_silent_node: silent().next().is_some(),
                 has_silent_seed: silent().any(|node| is_seed(node)),
@@ -115,7 +122,7 @@ impl<'a> ClusterReports<'a> {
                 .iter_mut()
                 .for_each(|it| it.outcome = it.outcome.and(Err(OutageCause::NoScheduler)));
         }
-        let named: HashSet<_> = found.iter().map(|it| it.digest).collect();
+        let named: HashSet<_> = found.iter().filter_map(|it| it.digest).collect();
         let unnamed = self
             .nodes
             .iter()
@@ -124,11 +131,12 @@ impl<'a> ClusterReports<'a> {
         let unnamed: BTreeSet<_> = unnamed.filter(|digest| !named.contains(digest)).collect();
         found.extend(unnamed.into_iter().map(|digest| NameForecast {
             name: None,
-            digest: *digest,
+            digest: Some(*digest),
             is_private: true,
             is_in_use: true,
             is_deleted: false,
             outcome: Err(OutageCause::Unnamed),
+            detail: None,
         }));
         found
     }

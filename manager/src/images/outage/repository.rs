@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use darner_api::outage::OutageCause;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::outage::records::{
+    ClaimSource, HolderTrust, ImageState, RecordClaim, TagEvidence, TagNeed, TagStep,
+};
 use darner_proto::outage::report::{ImageStanding, RepositoryStanding, StandingKind, TagStanding};
 use darner_proto::outage::tags::{TagChoice, TagClaim, choose_tag};
 use darner_proto::scheduler::MAX_FOUND;
 
-use super::NameForecast;
+use super::{CauseDetail, NameForecast};
 use StandingKind::{Imported, Private, Public};
 
 /// A record that expires this soon counts as expired, since clocks differ and a pull takes time.
@@ -33,6 +36,8 @@ pub(super) struct RepositoryReports<'a> {
     pub(super) is_listed_anywhere: bool,
     pub(super) is_listed_everywhere: bool,
     pub(super) has_seeds: bool,
+    /// True unless a mirror has `tags_only_from_seeds`, or version 0.5.0.
+    pub(super) takes_tags_from_mirrors: bool,
     pub(super) seeds_know_registry: bool,
     pub(super) has_silent_node: bool,
     pub(super) has_silent_seed: bool,
@@ -65,6 +70,8 @@ struct MergedRepository<'r, 'a> {
     /// The registry's last word to anonymous clients was not a refusal.
     is_public: bool,
     is_kept_on_node: bool,
+    /// The registry has answered none of the nodes that have its private images.
+    is_never_answered: bool,
     seeds_decide: bool,
 }
 
@@ -92,7 +99,7 @@ impl<'a> RepositoryReports<'a> {
             tags.into_iter()
                 .filter_map(|(tag, records)| merged.by_tag(tag, &records)),
         );
-        untagged = &untagged - &found.iter().map(|it| it.digest).collect();
+        untagged = &untagged - &found.iter().filter_map(|it| it.digest).collect();
         found.extend(untagged.into_iter().map(|digest| merged.by_digest(digest)));
         found
     }
@@ -143,11 +150,15 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
             withdrawn: HashMap::new(),
             is_public: all().map(|it| it.public_ms).max() > all().map(|it| it.refused_ms).max(),
             is_kept_on_node: all().any(|it| it.is_kept_on_node),
+            is_never_answered: all()
+                .filter(|it| it.kind == Private)
+                .all(|it| it.is_never_answered),
             seeds_decide: reports.has_seeds && !all().any(|it| it.seeds_decline),
         };
         for node in &reports.standings {
             let (standing, kind) = (node.standing, node.standing.kind);
-            let answers = reports.is_valid(standing.until_ms) && (kind != Private || node.lists);
+            let answers = reports.is_valid(standing.until_ms)
+                && (kind != Private || node.lists && !standing.is_never_answered);
             for image in &standing.images {
                 merged
                     .images
@@ -222,6 +233,17 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         );
         found.is_deleted |=
             kind == Private && !public.is_empty() && is_gone && !is_confirmed_private;
+        if kind == Public
+            && outcome == Err(OutageCause::Unconfirmed)
+            && self.chosen(Public, &public).is_none()
+        {
+            let is_valid = public.iter().any(|it| self.reports.is_valid(it.1.until_ms));
+            found.detail = Some(if is_valid {
+                CauseDetail::UnknownToSeeds
+            } else {
+                CauseDetail::Expired
+            });
+        }
         found.is_in_use = records.iter().any(|it| self.is_in_use(it.1.digest));
         Some(found)
     }
@@ -263,6 +285,9 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
     ) -> Option<(Digest, Outcome)> {
         let (last, closed) = (newest(records)?, self.closed());
         let cause = match self.choose(reference, records, public) {
+            TagChoice::Confirmed { .. } if let Some(digest) = self.chosen(Private, records) => {
+                return Some((digest, self.content(Private, digest)));
+            }
             TagChoice::Confirmed { digest, .. } | TagChoice::Named(digest) => {
                 return Some((digest, self.content(Private, digest)));
             }
@@ -280,13 +305,62 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         Some((last.digest, Err(cause)))
     }
 
-    /// While seeds read the registry, a new node takes a tag only from them.
-    fn public_tag(&self, records: &[NodeTag<'a>]) -> Option<(Digest, Outcome)> {
-        let is_trusted = |it: &NodeTag<'a>| {
-            (it.0.is_seed || !self.seeds_decide) && self.reports.is_valid(it.1.until_ms)
+    /// The record that a new node would be served while the registry is down.
+    fn chosen(&self, kind: StandingKind, records: &[NodeTag<'a>]) -> Option<Digest> {
+        let reports = self.reports;
+        let answering = records
+            .iter()
+            .filter(|(node, tag)| reports.is_valid(tag.until_ms) && (kind == Public || node.lists));
+        let claims = answering.map(|(node, tag)| {
+            let source = if node.is_seed && kind == Public {
+                ClaimSource::Seed
+            } else {
+                ClaimSource::Holder
+            };
+            RecordClaim::new(source, tag.digest, tag.confirmed_ms)
+        });
+        let mut evidence = TagEvidence {
+            trust: match (
+                kind == Public && self.seeds_decide,
+                reports.takes_tags_from_mirrors,
+            ) {
+                (false, _) => HolderTrust::Always,
+                (true, true) => HolderTrust::WhileDown,
+                (true, false) => HolderTrust::Never,
+            },
+            records: claims.collect(),
+            has_asked_holders: true,
+            earlier: Some(Vec::new()),
+            // Version 0.5.0 falls back to no earlier image.
+            is_down: Some(reports.takes_tags_from_mirrors),
+            ..TagEvidence::default()
         };
-        let trusted = Vec::from_iter(records.iter().copied().filter(is_trusted));
-        let Some(last) = newest(&trusted) else {
+        loop {
+            match evidence.next_step() {
+                TagStep::Need(TagNeed::Image(record)) => {
+                    let state = match self.content(kind, record.digest) {
+                        Err(OutageCause::LayersMissing) => ImageState::Missing,
+                        Err(OutageCause::PartNotListed) if kind == Private => ImageState::Missing,
+                        Err(OutageCause::Withdrawn) => ImageState::Withdrawn,
+                        _ => ImageState::Held,
+                    };
+                    evidence.images.insert(record.digest, state);
+                }
+                TagStep::Newest(record) | TagStep::Earlier(record) => return Some(record.digest),
+                TagStep::Withdrawn => {
+                    return evidence
+                        .images
+                        .into_iter()
+                        .find(|it| it.1 == ImageState::Withdrawn)
+                        .map(|it| it.0);
+                }
+                TagStep::Need(_) | TagStep::Unknown => return None,
+            }
+        }
+    }
+
+    fn public_tag(&self, records: &[NodeTag<'a>]) -> Option<(Digest, Outcome)> {
+        let Some(digest) = self.chosen(Public, records) else {
             let may_decline = self.seeds_decide
                 && !self.reports.seeds_know_registry
                 && records
@@ -299,25 +373,21 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
             };
             return Some((newest(records)?.digest, Err(cause)));
         };
-        // It asks only some holders, and those may all have an older record.
-        let others = BTreeSet::from_iter(
-            trusted
-                .iter()
-                .map(|it| it.1.digest)
-                .filter(|_| records.len() > MAX_FOUND),
-        );
-        let outcome = self.content(Public, last.digest);
-        let fails = others
+        // A node of version 0.5.0 asks only some holders, and those may all have an older record.
+        let may_be_asked = |it: &&NodeTag<'a>| {
+            !self.reports.takes_tags_from_mirrors
+                && records.len() > MAX_FOUND
+                && (it.0.is_seed || !self.seeds_decide)
+        };
+        let others = BTreeSet::from_iter(records.iter().filter(may_be_asked).map(|it| it.1.digest));
+        let outcome = self.content(Public, digest);
+        if others
             .into_iter()
-            .any(|digest| self.content(Public, digest).is_err());
-        Some((
-            last.digest,
-            if fails {
-                outcome.and(Err(OutageCause::Unconfirmed))
-            } else {
-                outcome
-            },
-        ))
+            .any(|other| self.content(Public, other).is_err())
+        {
+            return Some((digest, outcome.and(Err(OutageCause::Unconfirmed))));
+        }
+        Some((digest, outcome))
     }
 
     fn by_digest(&self, digest: Digest) -> NameForecast<'a> {
@@ -349,7 +419,9 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         } else if !self.reports.is_listed_anywhere {
             Some(OutageCause::NotListed)
         } else {
-            (!self.reports.is_listed_everywhere).then_some(OutageCause::PartlyListed)
+            let is_partly_listed = !self.reports.is_listed_everywhere;
+            let unanswered = self.is_never_answered.then_some(OutageCause::Unconfirmed);
+            unanswered.or(is_partly_listed.then_some(OutageCause::PartlyListed))
         }
     }
 
@@ -427,12 +499,20 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         let reports = self.reports;
         let has_say = match kind {
             Imported => false,
-            Public if self.seeds_decide && !reports.is_listed_anywhere => reports.has_silent_seed,
+            Public
+                if self.seeds_decide
+                    && !reports.is_listed_anywhere
+                    && reports.standings.iter().any(|it| it.is_seed) =>
+            {
+                reports.has_silent_seed
+            }
             Public | Private => reports.has_silent_node,
         };
         NameForecast {
             name: Some((reports.repository, reference)),
-            digest,
+            digest: Some(digest),
+            detail: (kind == Private && self.is_never_answered)
+                .then_some(CauseDetail::NeverAnswered),
             is_private: kind == Private || kind == Public && !self.is_public,
             is_in_use: self.is_in_use(digest),
             is_deleted: kind == Public && outcome == Err(OutageCause::Withdrawn),

@@ -82,9 +82,15 @@ fn node(
         report: Some(Arc::new(OutageReport {
             open_in_outage: pattern.map(|it| it.parse().unwrap()).into_iter().collect(),
             repositories: repositories.into(),
+            takes_tags_from_mirrors: true,
             ..OutageReport::default()
         })),
     }
+}
+
+fn trusting_only_seeds(mut node: ForecastNode) -> ForecastNode {
+    Arc::make_mut(node.report.as_mut().unwrap()).takes_tags_from_mirrors = false;
+    node
 }
 
 fn silent(id: &str) -> ForecastNode {
@@ -97,6 +103,7 @@ fn silent(id: &str) -> ForecastNode {
 fn question(nodes: impl Into<Vec<ForecastNode>>) -> ForecastQuestion {
     ForecastQuestion {
         nodes: nodes.into(),
+        bypassed: Vec::new(),
         name: None,
         visibility: Visibility::All,
         mirror_image: None,
@@ -168,20 +175,62 @@ fn layers_add_up_over_nodes_and_a_proof_elsewhere_opens_only_a_public_one() {
 }
 
 #[test]
-fn a_tag_is_judged_by_its_newest_image_and_the_older_one_by_its_digest() {
+fn a_tag_is_judged_by_its_newest_whole_image() {
     for kind in [Public, Private] {
+        let older = holding(APP, kind, 1);
         let newer = with_blobs(holding(APP, kind, 2), [true, false], [true, false]);
-        let forecast = forecast(&question([
-            node("a", Some("*"), [holding(APP, kind, 1)]),
-            node("b", Some("*"), [newer]),
-        ]));
-        let causes = Vec::from_iter(forecast.items.iter().map(|it| (it.image == APP, it.cause)));
-        assert_eq!(causes, [(true, Some(LayersMissing)), (false, None)]);
-        assert_eq!(
-            (forecast.verdict, &*forecast.summary),
-            (OutageVerdict::No, "1 of 2 images would still pull")
+        let digest = older.images[0].digest.to_string();
+        let nodes = [node("a", Some("*"), [older]), node("b", Some("*"), [newer])];
+        let forecast = forecast(&question(nodes.clone()));
+        let items = Vec::from_iter(
+            forecast
+                .items
+                .iter()
+                .map(|it| (it.image == APP, it.digest == digest, it.cause)),
         );
+        assert_eq!(
+            items,
+            [(true, true, None), (false, false, Some(LayersMissing))]
+        );
+        assert_eq!(cause(nodes.map(trusting_only_seeds)), Some(LayersMissing));
     }
+}
+
+#[test]
+fn an_image_that_has_bypassed_the_mirrors_counts_unless_they_hold_it() {
+    let bypassed = [APP, "r.test/team/other:v1"].map(|name| BypassedImage {
+        name: name.parse().unwrap(),
+        is_private: true,
+    });
+    let forecast = forecast(&ForecastQuestion {
+        bypassed: bypassed.into(),
+        ..question([node("a", None, [holding(APP, Public, 1)])])
+    });
+    assert_eq!(forecast.summary, "1 of 2 images would still pull");
+    assert!(
+        forecast.items[1]
+            .why
+            .as_ref()
+            .unwrap()
+            .contains("past its mirror")
+    );
+}
+
+#[test]
+fn a_registry_that_has_never_answered_the_holder_opens_nothing() {
+    let unanswered = RepositoryStanding {
+        is_never_answered: true,
+        ..holding(APP, Private, 1)
+    };
+    let forecast = forecast(&question([node("a", Some("*"), [unanswered])]));
+    assert_eq!(forecast.verdict, OutageVerdict::No);
+    assert!(
+        forecast.items[0]
+            .why
+            .as_ref()
+            .unwrap()
+            .contains("never answered")
+    );
 }
 
 #[test]
@@ -199,9 +248,11 @@ fn a_tag_that_has_become_public_is_judged_by_its_public_image() {
 }
 
 #[test]
-fn a_public_tag_needs_a_valid_record_at_a_seed() {
+fn a_public_tag_needs_a_valid_record_at_a_seed_if_only_seeds_are_trusted() {
+    let holder = || node("a", None, [holding(APP, Public, 1)]);
+    assert_eq!(cause([holder(), node("seed", None, [])]), None);
     let (mirror, seed) = (
-        || node("a", None, [holding(APP, Public, 1)]),
+        || trusting_only_seeds(holder()),
         |standing| node("seed", None, [standing]),
     );
     assert_eq!(cause([mirror(), seed(holding(APP, Public, 1))]), None);

@@ -7,9 +7,11 @@ use darner_api::pulls::views::count_text;
 use darner_proto::imports::some_names;
 use darner_proto::oci::ImageName;
 
-use super::NameForecast;
+use super::{CauseDetail, NameForecast};
 use crate::images::Visibility;
 
+pub(super) const ASSUMPTION: &str =
+    "the registries are down as a whole, and a new node pulls without credentials";
 const GUIDE: &str = "docs/how-to/outages.md";
 
 pub(super) fn summary(images: usize, pullable: usize, failing: usize, is_filtered: bool) -> String {
@@ -43,7 +45,24 @@ pub(super) fn explain(
     );
     let preheat = format!("darner preheat {image} --to seeds");
     let copy_private = format!("give the seeds credentials for the registry, and run {preheat}");
+    let is = |detail| found.detail == Some(detail);
     let (why, remedy) = match cause {
+        OutageCause::LayersMissing if is(CauseDetail::Bypassed) => (
+            "a runtime has pulled it past its mirror, and no mirror has it under that name",
+            "run darner pulls --outcome bypassed, which says why".to_owned(),
+        ),
+        OutageCause::Unconfirmed if is(CauseDetail::NeverAnswered) => (
+            "the registry has never answered the mirrors that hold it",
+            "give the mirrors a route to the registry, such as the runtime's proxy".to_owned(),
+        ),
+        OutageCause::Unconfirmed if is(CauseDetail::UnknownToSeeds) => (
+            "no seed knows the tag, and a mirror has tags_only_from_seeds or version 0.5.0",
+            format!("run {preheat}"),
+        ),
+        OutageCause::Unconfirmed if is(CauseDetail::Expired) => (
+            "its records have expired: tag_stale limits them, or only pods have asked for it",
+            "raise or remove tag_stale, or pull it again on any node".to_owned(),
+        ),
         OutageCause::NotListed => ("private and not listed", list),
         OutageCause::PartlyListed => ("private, and only some mirrors list it", list),
         OutageCause::PartNotListed => (
@@ -73,7 +92,7 @@ pub(super) fn explain(
             "pull it again on any node".to_owned(),
         ),
         OutageCause::Withdrawn => (
-            "the registry has deleted or refused it",
+            "the registry has deleted or refused the image that the nodes hold",
             "deploy an image that the registry has".to_owned(),
         ),
         OutageCause::Blocked => (
@@ -121,7 +140,7 @@ pub(super) fn warnings(
     let deleted = select(|it| it.is_deleted && it.is_in_use);
     if !deleted.is_empty() {
         let text = format!(
-            "public images are in use that their registry has deleted or made private, so a new node cannot pull them even without an outage: {}; copy them to your own registry",
+            "public images are in use that their registry has deleted or made private, so a new node cannot get them, unless their tags have moved to other images: {}; copy them to your own registry",
             some_names(&deleted)
         );
         warn("deleted", text, deleted);

@@ -7,7 +7,9 @@ use std::time::Duration;
 use darner_mirror_store::{ContentStore, StoreSubscription, TagRecord};
 use darner_mirror_swarm::sessions::SessionInput;
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::id::registry_key;
+use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::outage::knowledge::{KnownManifest, choose_for_probe};
 use darner_proto::outage::tags::TagClaim;
 use darner_proto::peer::ResolveTarget;
 use darner_service::shutdown::ProcessShutdown;
@@ -25,6 +27,7 @@ use crate::{ContentService, PrivateContent};
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// For changes that have no event: a tag that is confirmed again, a new link to stored content, and new rules.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+const UNANSWERED_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Waits for the changes that decide what a node would give out in an outage.
 #[derive(Debug)]
@@ -73,14 +76,19 @@ impl ContentService {
             return;
         }
         let scans = async {
-            let mut changes = self.outage_changes();
+            let (mut changes, mut probed_at) = (self.outage_changes(), HashMap::new());
             loop {
                 changes.skip_pending();
                 let (service, began_at) = (self.clone(), Instant::now());
                 let keys = tokio::task::spawn_blocking(move || {
-                    HolderRules::of(&service).map(|rules| rules.keys())
+                    let rules = HolderRules::of(&service)?;
+                    rules.private.store().demote_future_tags();
+                    Some((rules.keys(), rules.listed_manifests()))
                 });
-                if let Ok(Some(keys)) = keys.await {
+                if let Ok(Some((mut keys, listed))) = keys.await {
+                    keys.extend(listed.keys().map(registry_key));
+                    self.probe_unanswered(listed.keys(), &mut probed_at);
+                    self.0.resolver.set_listed_manifests(listed);
                     self.replace_announced(keys).await;
                 }
                 // Scans take a tenth of the time at most, however many images a node holds.
@@ -91,6 +99,21 @@ impl ContentService {
         tokio::select! {
             () = scans => {}
             () = shutdown.draining() => self.replace_announced(HashSet::new()).await,
+        }
+    }
+
+    /// A node opens nothing of a registry that has never answered it, and containerd's images may be from before the install.
+    fn probe_unanswered<'r>(
+        &self,
+        registries: impl Iterator<Item = &'r RegistryName>,
+        probed_at: &mut HashMap<RegistryName, Instant>,
+    ) {
+        probed_at.retain(|_, at| at.elapsed() < UNANSWERED_PROBE_INTERVAL);
+        for upstream in registries.filter_map(|it| self.0.resolver.upstreams().get(it)) {
+            if !self.is_answered_by(&upstream) && !probed_at.contains_key(upstream.name()) {
+                probed_at.insert(upstream.name().clone(), Instant::now());
+                upstream.start_probe();
+            }
         }
     }
 
@@ -111,6 +134,37 @@ impl ContentService {
 }
 
 impl HolderRules<'_> {
+    /// A few names of each registry for probes, by tag where there is one: other nodes learn them.
+    fn listed_manifests(&self) -> HashMap<RegistryName, Vec<KnownManifest>> {
+        let store = self.private.store();
+        let stored = store.repositories().into_iter().flat_map(|it| {
+            let tags = it.tags.into_iter().map(|(tag, _)| Reference::Tag(tag));
+            let names = tags.chain(it.manifests.into_iter().map(Reference::Digest));
+            names.map(move |name| (it.repository.clone(), name))
+        });
+        let mut listed = HashMap::<_, Vec<KnownManifest>>::new();
+        for (repository, reference) in stored.chain(self.runtime.names.keys().cloned()) {
+            let target = ResolveTarget::Manifest(reference.clone());
+            if self.service.opens_in_outage(&repository)
+                && self.public.public_since(&repository).is_none()
+                && self.objection(&repository, &target).is_none()
+            {
+                listed
+                    .entry(repository.registry)
+                    .or_default()
+                    .push(KnownManifest {
+                        repository: repository.name,
+                        reference,
+                        is_public: false,
+                    });
+            }
+        }
+        listed
+            .into_iter()
+            .map(|(registry, all)| (registry, choose_for_probe(all)))
+            .collect()
+    }
+
     fn keys(&self) -> HashSet<Digest> {
         let is_shared = |repository: &Repository| {
             self.service.opens_in_outage(repository)

@@ -3,11 +3,11 @@
 use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_resolve::sample::MIN_SHARED_SIZE;
 use darner_mirror_store::StoredContent;
-use darner_mirror_upstream::declared_media_type;
+use darner_mirror_upstream::{PrivateOpening, declared_media_type};
 use darner_proto::name::Repository;
 use darner_proto::outage::answer::OutageAnswer;
 use darner_proto::outage::tags::TagClaim;
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{ResolveRequest, ResolveTarget};
 use darner_service::clock::now_ms;
 use futures_util::future::BoxFuture;
 
@@ -80,20 +80,21 @@ impl ContentService {
     /// Answers another node.
     pub fn answer_in_outage<'a>(
         &'a self,
-        repository: &'a Repository,
-        target: &'a ResolveTarget,
+        name: &'a ResolveRequest,
     ) -> BoxFuture<'a, Option<OutageAnswer>> {
-        let arrived_ms = now_ms();
+        let (arrived_ms, repository) = (now_ms(), &name.repository);
         Box::pin(async move {
             let rules = HolderRules::of(self).filter(|_| self.opens_in_outage(repository))?;
             let (sharing, registry) = (&rules.private.sharing, &repository.registry);
             let upstream = self.0.resolver.upstreams().get(registry)?;
             // A name that is not held costs the registry no probe.
             rules
-                .holding(repository, target)
+                .holding_for(name)
                 .filter(|_| sharing.is_shared(registry))?;
-            self.0.outage.is_down(&upstream).await.then_some(())?;
-            let answer = match rules.give(repository, target).await? {
+            let (health, may_give) =
+                tokio::join!(upstream.probe(), self.may_give_out(&upstream, repository));
+            (may_give && health.opens_private() != PrivateOpening::Closed).then_some(())?;
+            let answer = match rules.give(name).await? {
                 HolderAnswer::Message(answer) => answer,
                 HolderAnswer::Claim(claim) => message_of(claim, arrived_ms),
                 HolderAnswer::Stored(blob) => OutageAnswer::Key {
@@ -115,14 +116,13 @@ impl ContentService {
 }
 
 impl HolderRules<'_> {
-    pub(super) async fn give(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> Option<HolderAnswer> {
-        match self.holding(repository, target)? {
+    pub(super) async fn give(&self, name: &ResolveRequest) -> Option<HolderAnswer> {
+        match self.holding_for(name)? {
             OutageHolding::Claim(claim) => Some(HolderAnswer::Claim(claim)),
-            OutageHolding::Content(content) => self.give_content(repository, target, content).await,
+            OutageHolding::Content(content) => {
+                self.give_content(&name.repository, &name.target, content)
+                    .await
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::outage::answer::OutageAnswer;
 use darner_proto::outage::tags::{TagChoice, TagClaim, choose_tag};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
 
 use super::RuntimeView;
 use crate::{ContentService, PrivateContent};
@@ -60,6 +60,29 @@ impl<'a> HolderRules<'a> {
             private: service.0.private.as_ref()?,
             runtime: service.0.outage.runtime(),
         })
+    }
+
+    /// As [`HolderRules::holding`], unless the request is for an earlier image of a tag.
+    pub(super) fn holding_for(&self, name: &ResolveRequest) -> Option<OutageHolding> {
+        let (repository, holding) = (
+            &name.repository,
+            self.holding(&name.repository, &name.target)?,
+        );
+        let (
+            ResolveMode::OtherThan(newest),
+            ResolveTarget::Manifest(Reference::Tag(tag)),
+            OutageHolding::Claim(TagClaim::Confirmed { .. }),
+        ) = (name.mode, &name.target, holding)
+        else {
+            return Some(holding);
+        };
+        let record = self
+            .private
+            .store()
+            .other_tag_record(repository, tag, &newest);
+        let record = record.map(|it| TagClaim::of_record(it.digest, it.checked_ms, false));
+        let named = || self.runtime.tag(repository, tag).map(TagClaim::Named);
+        record.or_else(named).map(OutageHolding::Claim)
     }
 
     pub(super) fn holding(
@@ -139,7 +162,7 @@ impl<'a> HolderRules<'a> {
             .resolver
             .upstreams()
             .get(&repository.registry);
-        upstream.is_some_and(|upstream| !upstream.tag_stale().is_zero())
+        upstream.is_some_and(|upstream| upstream.tag_stale().is_none_or(|it| !it.is_zero()))
     }
 
     /// Anonymous clients are refused every private name, so their refusal counts only in a public repository.

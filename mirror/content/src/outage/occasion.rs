@@ -2,14 +2,18 @@
 //!
 //! An occasion opens nothing by itself, since a client can cause most of them. The probes decide.
 
+use darner_mirror_upstream::PrivateOpening;
 use darner_proto::peer::{FailureCause, RegistryOutage};
 use http::StatusCode;
 
 use super::search::OutageFind;
-use crate::{Descriptor, ResolutionReason, ResolveError};
+use crate::ResolveError;
+use crate::own_request::OwnRequest;
+use crate::resolve::AnswerBasis;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct OutageClient {
+    pub(super) request: OwnRequest,
     pub(super) is_assumed_down: bool,
     pub(super) has_followed_challenge: bool,
     /// Its request has got 404, and so has `/v2/`.
@@ -32,21 +36,18 @@ pub(super) enum Occasion {
 
 impl Occasion {
     pub(super) fn of(
-        own: &Result<Descriptor, ResolveError>,
-        why: ResolutionReason,
+        own: Result<AnswerBasis, &ResolveError>,
         client: OutageClient,
     ) -> Option<Self> {
-        use ResolutionReason as Why;
-        let Err(error) = own else {
-            return match why {
-                Why::EarlierGrant | Why::CheckPending => Some(Self::EarlierGrant),
-                Why::Stale(None | Some(RegistryOutage::Down))
-                | Why::PublicInPlaceOfOwn
-                | Why::TokenServiceFails => client
+        let error = match own {
+            Ok(AnswerBasis::EarlierGrant) => return Some(Self::EarlierGrant),
+            Ok(AnswerBasis::HeldPublic(None | Some(RegistryOutage::Down))) => {
+                return client
                     .may_be_shown_other_image
-                    .then_some(Self::StalePublicTag),
-                _ => None,
-            };
+                    .then_some(Self::StalePublicTag);
+            }
+            Ok(_) => return None,
+            Err(error) => error,
         };
         let is_failure = match error {
             _ if client.has_no_route => true,
@@ -64,7 +65,9 @@ impl Occasion {
                 }
             }
             // A remembered refusal is not the registry's answer to this request.
-            ResolveError::NotPublic => client.is_assumed_down || why == Why::ManifestFailed,
+            ResolveError::NotPublic => {
+                client.is_assumed_down || client.request == OwnRequest::Skipped
+            }
             ResolveError::Refused(_)
             | ResolveError::Blocked
             | ResolveError::NotFound
@@ -74,11 +77,15 @@ impl Occasion {
     }
 
     /// Whether `found` takes the place of the client's own result.
-    pub(super) fn yields_to(self, found: &OutageFind) -> bool {
+    pub(super) fn yields_to(self, found: &OutageFind, request: OwnRequest) -> bool {
+        let has_failed =
+            found.opening == PrivateOpening::AfterAnyFailure || request.has_failed_at_content();
         match self {
-            Self::Failure => true,
+            Self::Failure => has_failed,
             Self::EarlierGrant => found.has_content() || found.is_withdrawn(),
-            Self::StalePublicTag => found.is_known_private,
+            Self::StalePublicTag => {
+                found.is_known_private && found.opening == PrivateOpening::AfterAnyFailure
+            }
         }
     }
 }
@@ -86,12 +93,12 @@ impl Occasion {
 #[cfg(test)]
 mod tests {
     use darner_mirror_upstream::UpstreamRefusal;
-    use darner_proto::digest::Digest;
     use http::HeaderValue;
 
     use super::*;
 
     const ASSUMED: OutageClient = OutageClient {
+        request: OwnRequest::Refused,
         is_assumed_down: true,
         has_followed_challenge: false,
         has_no_route: false,
@@ -104,8 +111,7 @@ mod tests {
     };
 
     fn fails(error: ResolveError, client: OutageClient) -> bool {
-        Occasion::of(&Err(error), ResolutionReason::OwnRequestRefused, client)
-            == Some(Occasion::Failure)
+        Occasion::of(Err(&error), client) == Some(Occasion::Failure)
     }
 
     fn refusal(status: u16, challenge: &'static str) -> ResolveError {
@@ -153,22 +159,18 @@ mod tests {
 
     #[test]
     fn a_public_image_gives_way_only_if_it_is_stale_and_the_client_may_have_an_account() {
-        let own = Ok(Descriptor::public(Digest::sha256(b""), 0, None));
         let with_account = OutageClient {
             may_be_shown_other_image: true,
             ..PROBED
         };
-        let down = ResolutionReason::Stale(Some(RegistryOutage::Down));
-        let limiting = ResolutionReason::Stale(Some(RegistryOutage::Limiting));
+        let down = Ok(AnswerBasis::HeldPublic(Some(RegistryOutage::Down)));
+        let limiting = Ok(AnswerBasis::HeldPublic(Some(RegistryOutage::Limiting)));
         assert_eq!(
-            Occasion::of(&own, down, with_account),
+            Occasion::of(down, with_account),
             Some(Occasion::StalePublicTag)
         );
-        assert_eq!(Occasion::of(&own, down, PROBED), None);
-        assert_eq!(Occasion::of(&own, limiting, with_account), None);
-        assert_eq!(
-            Occasion::of(&own, ResolutionReason::Public, with_account),
-            None
-        );
+        assert_eq!(Occasion::of(down, PROBED), None);
+        assert_eq!(Occasion::of(limiting, with_account), None);
+        assert_eq!(Occasion::of(Ok(AnswerBasis::Current), with_account), None);
     }
 }

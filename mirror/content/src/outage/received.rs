@@ -118,6 +118,11 @@ fn keep_tag(
         .is_none_or(|known| known.checked_ms < record.checked_ms)
     {
         kept = store.set_tag(repository, tag, record);
+    } else if store
+        .tag(repository, tag)
+        .is_some_and(|known| known.digest != record.digest)
+    {
+        kept = store.set_earlier_tag(repository, tag, record.clone());
     }
     if hides_public && !store.tag_hides_public(repository, tag) {
         kept = kept.and(store.set_tag_hides_public((repository, tag), &record.digest));

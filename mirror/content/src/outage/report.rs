@@ -9,7 +9,7 @@ use darner_mirror_upstream::{referrers_subject, serves_models};
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, MAX_RUNTIME_IMAGES};
 use darner_proto::id::Role;
-use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::outage::report::{
     ImageStanding, OutageReport, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
 };
@@ -30,6 +30,8 @@ struct ReportScan<'a> {
     runtime: Arc<RuntimeView>,
     stored: &'a HashMap<Digest, HeldManifest>,
     private_links: HashMap<Digest, Vec<Arc<Repository>>>,
+    /// Those of which the public store has records, which may have come from a seed.
+    recorded_registries: HashSet<RegistryName>,
 }
 
 /// A repository's records under one kind of rules.
@@ -59,6 +61,7 @@ impl ContentService {
             runtime: self.0.outage.runtime(),
             stored,
             private_links: private.map(|it| it.links_in(|_| true)).unwrap_or_default(),
+            recorded_registries: self.0.public.parts().store.registries(),
             rules,
         };
         let public = names_in(scan.public);
@@ -85,6 +88,7 @@ impl ContentService {
             unnamed: scan.unnamed(&repositories),
             repositories,
             is_truncated: false,
+            takes_tags_from_mirrors: !self.0.resolver.takes_tags_only_from_seeds(),
         };
         report.fit();
         report
@@ -166,6 +170,10 @@ impl ReportScan<'_> {
         names.withdrawn.retain(
             |(name, _)| !matches!(name, Reference::Tag(tag) if tag.as_str().starts_with("sha256-")),
         );
+        // Such a withdrawal only says that the tag has moved to a manifest which this node lacks.
+        names.withdrawn.retain(|(name, at_ms)| {
+            !matches!(name, Reference::Tag(tag) if names.tags.get(tag).is_some_and(|it| it.checked_ms == *at_ms && kind == StandingKind::Public))
+        });
         match kind {
             StandingKind::Public => {
                 standing.public_ms = self.public.public_since(&repository).unwrap_or(0);
@@ -178,10 +186,29 @@ impl ReportScan<'_> {
                     .rules
                     .as_ref()
                     .is_none_or(|it| !it.private.sharing.is_shared(&repository.registry));
+                let upstream = resolver.upstreams().get(&repository.registry);
+                let is_relayed = resolver.has_seeds(&repository)
+                    && self.recorded_registries.contains(&repository.registry);
+                standing.is_never_answered =
+                    !is_relayed && upstream.is_none_or(|it| !self.service.is_answered_by(&it));
             }
             StandingKind::Imported => {}
         }
-        for (tag, record) in &names.tags {
+        let store = match kind {
+            StandingKind::Public => Some(self.public),
+            StandingKind::Private => self.rules.as_ref().map(|it| it.private.store()),
+            StandingKind::Imported => None,
+        };
+        let earlier = names
+            .tags
+            .keys()
+            .filter_map(|tag| Some((tag, store?.earlier_tag(&repository, tag)?)));
+        let earlier = Vec::from_iter(earlier.filter(|it| self.manifest(&it.1.digest).is_some()));
+        for (tag, record) in names
+            .tags
+            .iter()
+            .chain(earlier.iter().map(|it| (it.0, &it.1)))
+        {
             let until_ms = match kind {
                 // A mirror answers only with the manifest, and a seed fetches that from its holders.
                 StandingKind::Public

@@ -1,21 +1,27 @@
 //! Finds the holders of a private name, asks them and this node, and chooses among their answers.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
+use bytes::Bytes;
+use darner_mirror_resolve::names::{ImageParts, state_of_image};
 use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_store::TagRecord;
 use darner_mirror_swarm::SwarmKey;
-use darner_mirror_upstream::Upstream;
+use darner_mirror_upstream::{PrivateOpening, RegistryHealth, Upstream};
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::outage::records::{
+    ClaimSource, HolderTrust, ImageState, RecordClaim, TagEvidence, TagNeed, TagStep,
+};
 use darner_proto::outage::tags::{TagChoice, TagClaim, choose_tag};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
 use darner_proto::scheduler::{MAX_FOUND, WantedNodes};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
-use futures_util::future::{join_all, ready};
+use futures_util::future::{BoxFuture, join, join_all, ready};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::OnceCell;
@@ -36,7 +42,8 @@ pub(super) struct OutageSearch<'a> {
     upstream: &'a Upstream,
     repository: &'a Repository,
     deadline: Instant,
-    is_down: OnceCell<bool>,
+    opening: OnceCell<PrivateOpening>,
+    may_give_out: OnceCell<bool>,
 }
 
 #[derive(Debug, Clone)]
@@ -48,6 +55,8 @@ pub(super) struct OutageFind {
     pub(super) hides_public: bool,
     /// The registry has shown a login a private image under that tag.
     pub(super) is_known_private: bool,
+    /// By this node's probe.
+    pub(super) opening: PrivateOpening,
 }
 
 #[derive(Debug, Clone)]
@@ -65,6 +74,36 @@ pub(super) enum OutageGap {
     NoManifest,
 }
 
+impl FoundContent {
+    /// Empty for a large blob.
+    fn bytes(&self) -> Bytes {
+        match &self.answer {
+            HolderAnswer::Message(OutageAnswer::Content { bytes, .. }) => bytes.clone(),
+            _ => Bytes::new(),
+        }
+    }
+}
+
+impl ImageParts for OutageSearch<'_> {
+    fn manifest(&self, digest: Digest) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move { Some(self.manifest(digest).await?.ok()?.bytes()) })
+    }
+
+    fn is_blob_held(&self, digest: Digest) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let own = HolderRules::of(self.service)
+                .and_then(|it| it.holding(self.repository, &ResolveTarget::Blob(digest)));
+            own.is_some()
+                || self.service.public_blob(&digest).is_some()
+                || !self
+                    .find(keys::content(&self.repository.registry, &digest))
+                    .await
+                    .is_empty()
+                || self.public_blob(digest).await.is_some()
+        })
+    }
+}
+
 impl OutageFind {
     fn of(result: Result<FoundContent, OutageGap>) -> Self {
         Self {
@@ -72,6 +111,7 @@ impl OutageFind {
             tag: None,
             hides_public: false,
             is_known_private: false,
+            opening: PrivateOpening::Closed,
         }
     }
 
@@ -105,7 +145,8 @@ impl<'a> OutageSearch<'a> {
             upstream,
             repository,
             deadline,
-            is_down: OnceCell::new(),
+            opening: OnceCell::new(),
+            may_give_out: OnceCell::new(),
         }
     }
 
@@ -122,7 +163,11 @@ impl<'a> OutageSearch<'a> {
                 .map(|it| it.map(Ok).map(OutageFind::of))
                 .boxed(),
         };
-        timeout_at(self.deadline, found).await.ok()?
+        let found = timeout_at(self.deadline, found).await.ok()??;
+        Some(OutageFind {
+            opening: *self.opening.get()?,
+            ..found
+        })
     }
 
     async fn tag(&self, tag: &Tag) -> Option<OutageFind> {
@@ -133,7 +178,9 @@ impl<'a> OutageSearch<'a> {
         } else if holders.len() >= MAX_FOUND {
             holders.extend(self.latest_holders(tag).await);
         }
-        let answers = self.ask_all(reference, holders).await?;
+        let answers = self
+            .ask_all(reference, ResolveMode::Held, holders.clone())
+            .await?;
         let claims = Vec::from_iter(answers.iter().filter_map(|(answer, _)| answer.claim()));
         let is_known_private = claims
             .iter()
@@ -155,15 +202,91 @@ impl<'a> OutageSearch<'a> {
             TagChoice::Disputed => return refused(OutageGap::Disputed),
             TagChoice::Public | TagChoice::Unknown => return None,
         };
+        let newest = RecordClaim::new(ClaimSource::Holder, digest, checked_ms);
+        let (record, result) = self.held_image(tag, newest, holders).boxed().await;
         Some(OutageFind {
-            result: self
-                .manifest(digest)
-                .await
-                .unwrap_or(Err(OutageGap::NoManifest)),
-            tag: Some(TagRecord { digest, checked_ms }),
+            tag: Some(TagRecord {
+                digest: record.digest,
+                checked_ms: record.pulled_ms,
+            }),
             hides_public,
             is_known_private,
+            ..OutageFind::of(result)
         })
+    }
+
+    /// The tag's newest record with its manifest, or an earlier one if no node holds that image.
+    async fn held_image(
+        &self,
+        tag: &Tag,
+        newest: RecordClaim,
+        holders: Vec<Host>,
+    ) -> (RecordClaim, Result<FoundContent, OutageGap>) {
+        let mut evidence = TagEvidence {
+            trust: HolderTrust::Always,
+            records: vec![newest],
+            has_asked_holders: true,
+            is_down: Some(true),
+            ..TagEvidence::default()
+        };
+        let mut manifests = HashMap::new();
+        let chosen = loop {
+            match evidence.next_step() {
+                TagStep::Need(TagNeed::Image(RecordClaim { digest, .. })) => {
+                    let manifest = self
+                        .manifest(digest)
+                        .await
+                        .unwrap_or(Err(OutageGap::NoManifest));
+                    let state = match manifest.as_ref().map(FoundContent::bytes) {
+                        Ok(bytes) => state_of_image(&bytes, self).await,
+                        Err(OutageGap::Withdrawn) => ImageState::Withdrawn,
+                        Err(_) => ImageState::Missing,
+                    };
+                    evidence.images.insert(digest, state);
+                    manifests.insert(digest, manifest);
+                }
+                TagStep::Need(TagNeed::Earlier(newest)) => {
+                    evidence.earlier =
+                        Some(self.earlier_records(tag, newest, holders.clone()).await);
+                }
+                TagStep::Earlier(record) => break record,
+                _ => break newest,
+            }
+        };
+        (
+            chosen,
+            manifests
+                .remove(&chosen.digest)
+                .unwrap_or(Err(OutageGap::NoManifest)),
+        )
+    }
+
+    /// containerd's names count only if they agree, as for the newest record.
+    async fn earlier_records(
+        &self,
+        tag: &Tag,
+        newest: Digest,
+        mut holders: Vec<Host>,
+    ) -> Vec<RecordClaim> {
+        holders.extend(self.find(keys::named(self.repository, tag)).await);
+        let answers = self.ask_all(
+            Reference::Tag(tag.clone()),
+            ResolveMode::OtherThan(newest),
+            holders,
+        );
+        let answers = answers.await.unwrap_or_default();
+        let claims = || answers.iter().filter_map(|(answer, _)| answer.claim());
+        let named = choose_tag(
+            claims().filter(|it| matches!(it, TagClaim::Named(digest) if *digest != newest)),
+        );
+        let records = claims().filter_map(|claim| match claim {
+            TagClaim::Confirmed { digest, at_ms, .. } => Some((digest, at_ms)),
+            TagClaim::Named(digest) if named == TagChoice::Named(digest) => Some((digest, 0)),
+            _ => None,
+        });
+        records
+            .map(|(digest, at_ms)| RecordClaim::new(ClaimSource::Holder, digest, at_ms))
+            .collect()
     }
 
     /// The holders whose records of the tag are from the latest period.
@@ -201,7 +324,9 @@ impl<'a> OutageSearch<'a> {
         let holders = self
             .find(keys::content(&self.repository.registry, &digest))
             .await;
-        let answers = self.ask_all(Reference::Digest(digest), holders).await?;
+        let answers = self
+            .ask_all(Reference::Digest(digest), ResolveMode::Held, holders)
+            .await?;
         let claims = Vec::from_iter(answers.iter().filter_map(|(answer, _)| answer.claim()));
         // No record says when the registry last confirmed a digest, so any withdrawal wins.
         if claims
@@ -223,7 +348,12 @@ impl<'a> OutageSearch<'a> {
     }
 
     async fn blob(&self, digest: Digest) -> Option<FoundContent> {
-        let (target, rules) = (ResolveTarget::Blob(digest), HolderRules::of(self.service)?);
+        let name = ResolveRequest::new(
+            self.repository,
+            &ResolveTarget::Blob(digest),
+            ResolveMode::Held,
+        );
+        let rules = HolderRules::of(self.service)?;
         let found = |(answer, from)| FoundContent {
             digest,
             answer,
@@ -235,11 +365,10 @@ impl<'a> OutageSearch<'a> {
             | HolderAnswer::Stored(_) => true,
             HolderAnswer::Message(_) | HolderAnswer::Claim(_) => false,
         };
-        if rules.holding(self.repository, &target).is_some() {
-            self.is_down().await.then_some(())?;
-            if let Some(own) = rules.give(self.repository, &target).await {
-                return Some((own, ServedFrom::Store)).filter(is_usable).map(found);
-            }
+        if rules.holding_for(&name).is_some()
+            && let Some(own) = self.while_down(self.own_answer(&rules, &name)).await?
+        {
+            return Some(own).filter(is_usable).map(found);
         }
         if let Some(own) = self.service.public_blob(&digest) {
             return self
@@ -250,10 +379,7 @@ impl<'a> OutageSearch<'a> {
         let holders = self
             .find(keys::content(&self.repository.registry, &digest))
             .await;
-        let mut answers = Box::pin(
-            self.ask(&holders, &target)
-                .filter(|it| ready(is_usable(it))),
-        );
+        let mut answers = Box::pin(self.ask(&holders, &name).filter(|it| ready(is_usable(it))));
         let answer = match self.while_down(answers.next()).await? {
             Some(answer) => answer,
             None => self.public_blob(digest).await?,
@@ -302,16 +428,17 @@ impl<'a> OutageSearch<'a> {
     async fn ask_all(
         &self,
         reference: Reference,
+        mode: ResolveMode,
         mut holders: Vec<Host>,
     ) -> Option<Vec<(HolderAnswer, ServedFrom)>> {
         let (rules, objection) = (
             HolderRules::of(self.service)?,
             keys::objection(self.repository, &reference),
         );
-        let target = ResolveTarget::Manifest(reference);
+        let name = ResolveRequest::new(self.repository, &ResolveTarget::Manifest(reference), mode);
         if holders.is_empty()
             && matches!(
-                rules.holding(self.repository, &target),
+                rules.holding_for(&name),
                 None | Some(OutageHolding::Claim(
                     TagClaim::Public | TagClaim::PublicTag { .. }
                 ))
@@ -322,31 +449,35 @@ impl<'a> OutageSearch<'a> {
         holders.extend(self.find(objection).await);
         holders.sort_by(|one, other| one.id.cmp(&other.id));
         holders.dedup_by(|one, other| one.id == other.id);
-        let of_holders: Vec<_> = self
-            .while_down(self.ask(&holders, &target).collect())
+        let of_holders = self.ask(&holders, &name).collect::<Vec<_>>();
+        let (own, of_holders) = self
+            .while_down(join(self.own_answer(&rules, &name), of_holders))
             .await?;
-        let own = rules.give(self.repository, &target).await;
-        Some(
-            own.map(|own| (own, ServedFrom::Store))
-                .into_iter()
-                .chain(of_holders)
-                .collect(),
-        )
+        Some(own.into_iter().chain(of_holders).collect())
+    }
+
+    async fn own_answer(
+        &self,
+        rules: &HolderRules<'_>,
+        name: &ResolveRequest,
+    ) -> Option<(HolderAnswer, ServedFrom)> {
+        rules.holding_for(name)?;
+        let may_give = self
+            .may_give_out
+            .get_or_init(|| self.service.may_give_out(self.upstream, self.repository));
+        (*may_give.await && self.is_down().await).then_some(())?;
+        Some((rules.give(name).await?, ServedFrom::Store))
     }
 
     fn ask<'s>(
         &'s self,
         holders: &'s [Host],
-        target: &'s ResolveTarget,
+        name: &'s ResolveRequest,
     ) -> impl Stream<Item = (HolderAnswer, ServedFrom)> + 's {
         let peers = &self.service.0.public.parts().peers;
         let ask = |host: &'s Host| async move {
             let asked_ms = now_ms();
-            let answer = timeout(
-                timeouts::OWNER_ANSWER,
-                peers.ask_in_outage(host, self.repository, target),
-            )
-            .await;
+            let answer = timeout(timeouts::OWNER_ANSWER, peers.ask_in_outage(host, name)).await;
             if !matches!(answer, Ok(Ok(_))) {
                 tracing::debug!(host = %host.id, source = %self.repository, ?answer, "a holder gives nothing in the outage");
             }
@@ -370,10 +501,13 @@ impl<'a> OutageSearch<'a> {
     }
 
     async fn is_down(&self) -> bool {
-        *self
-            .is_down
-            .get_or_init(|| self.service.0.outage.is_down(self.upstream))
-            .await
+        let probe = || {
+            self.upstream
+                .probe()
+                .map(RegistryHealth::opens_private)
+                .boxed()
+        };
+        *self.opening.get_or_init(probe).await != PrivateOpening::Closed
     }
 
     async fn find(&self, key: Digest) -> Vec<Host> {

@@ -1,13 +1,13 @@
 //! Lists the names of the public images that this node holds.
 //!
 //! An image counts if the node has its manifest, and its config or its last layer. Other nodes may have the rest, and a base
-//! layer alone may be there for another image. Its names are its tags, or its digest if it has none.
+//! layer alone may be there for another image. Its names are its tags, or its digest if it has none. A tag that has moved counts
+//! while the node holds its earlier image, which may stand in for the new one.
 //!
 //! Names that only pods have asked for are left out, and so are models and lists of referrers.
 
 use std::collections::{HashMap, HashSet};
 
-use darner_mirror_limits::upstream::MAX_RENEWED_NAMES;
 use darner_mirror_resolve::names::{HeldName, MAX_MANIFEST};
 use darner_mirror_store::{ContentStore, ProtectedNames};
 use darner_mirror_upstream::{referrers_subject, serves_models};
@@ -19,8 +19,6 @@ use super::schedule::SeenName;
 use crate::ContentService;
 use crate::held_manifest::HeldManifest;
 
-/// Manifests that one round reads, besides those of the runtime's images.
-const MAX_READ: usize = 4 * MAX_RENEWED_NAMES;
 /// An index, an index in it, and an image.
 const MAX_DEPTH: usize = 3;
 
@@ -40,7 +38,8 @@ impl ContentService {
 
     /// Those of the runtime's images come first, then those of the most recently used repositories. Blocks.
     fn list_held_names(&self) -> Vec<SeenName> {
-        let (store, mut reads_left) = (&self.0.public.parts().store, MAX_READ);
+        let store = &self.0.public.parts().store;
+        store.demote_future_tags();
         let mut all = Vec::new();
         for mut names in store.protected_names() {
             let repository = &names.repository;
@@ -50,24 +49,17 @@ impl ContentService {
             if serves_models(&repository.registry) || self.is_repository_blocked(repository) {
                 continue;
             }
-            if upstream.tag_stale().is_zero() {
+            if upstream.tag_stale().is_some_and(|it| it.is_zero()) {
                 names.tags.clear();
             }
-            let mut manifests = HashMap::new();
-            for digest in names
+            let held = names
                 .manifests
                 .iter()
-                .filter(|it| store.size_of(it).is_some())
-            {
-                if store.is_in_use(digest) || reads_left > 0 {
-                    reads_left = reads_left.saturating_sub(1);
-                    manifests.insert(*digest, self.held_entries(digest));
-                }
-            }
+                .filter(|it| store.size_of(it).is_some());
+            let manifests = held.map(|it| (*it, self.held_entries(it))).collect();
             all.extend(names_of_images(store, &names, &manifests));
         }
         all.sort_by_cached_key(|(name, _)| !store.is_in_use(&name.digest));
-        all.truncate(MAX_RENEWED_NAMES);
         all
     }
 
@@ -125,9 +117,9 @@ fn names_of_images(
             digest,
             pulled_ms,
         };
-        (is_wanted && has_blob(manifests, &digest, MAX_DEPTH))
-            .then(|| (name, seen_ms.max(withdrawn_ms.unwrap_or(0))))
+        is_wanted.then(|| (name, seen_ms.max(withdrawn_ms.unwrap_or(0))))
     };
+    let is_held = |digest: &Digest| has_blob(manifests, digest, MAX_DEPTH);
     let mut covered: HashSet<_> = manifests
         .values()
         .flat_map(|it| &it.manifests)
@@ -142,14 +134,19 @@ fn names_of_images(
         {
             covered.insert(record.digest);
         }
-        if referrers_subject(&record.tag).is_none() {
+        if referrers_subject(&record.tag).is_none()
+            && (is_held(&record.digest) || record.earlier.as_ref().is_some_and(is_held))
+        {
             let seen_ms = record.checked_ms.max(record.renewed_ms.unwrap_or(0));
             found.extend(seen(reference, record.digest, record.checked_ms, seen_ms));
         }
     }
     found.sort_by_key(|(name, _)| std::cmp::Reverse(name.pulled_ms));
     let public_ms = store.public_since(repository).unwrap_or(0);
-    let untagged = names.manifests.iter().filter(|it| !covered.contains(it));
+    let untagged = names
+        .manifests
+        .iter()
+        .filter(|it| !covered.contains(it) && is_held(it));
     found.extend(untagged.filter_map(|it| seen(Reference::Digest(*it), *it, public_ms, public_ms)));
     found
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use darner_mirror_limits::upstream::MAX_RENEWALS_PER_ROUND;
 use darner_mirror_resolve::names::{HeldName, RENEWAL_INTERVAL, RenewalOutcome};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, SigningKey};
@@ -46,7 +47,7 @@ impl SeedRecord {
 }
 
 impl RenewalSchedule {
-    /// Keeps the order of `held`, but a name that has failed cannot keep the others waiting.
+    /// One round, with the longest unconfirmed names first. A name that has failed cannot keep the others waiting.
     pub(super) fn due(
         &mut self,
         held: Vec<SeenName>,
@@ -73,15 +74,26 @@ impl RenewalSchedule {
                 .retain(|it| it.digest == name.digest && is_recent(it.answered_ms));
             let lacks_name = |seed: Host| !history.at_seeds.iter().any(|it| it.is_of(&seed));
             if !is_recent(history.answered_ms) {
-                due.push((RenewalStep::Whole, history.failed_ms, name.clone()));
+                due.push((
+                    RenewalStep::Whole,
+                    history.failed_ms,
+                    history.answered_ms,
+                    name.clone(),
+                ));
             } else if first_seed(&name).is_some_and(lacks_name) {
-                due.push((RenewalStep::AtSeed, history.failed_ms, name.clone()));
+                due.push((
+                    RenewalStep::AtSeed,
+                    history.failed_ms,
+                    history.answered_ms,
+                    name.clone(),
+                ));
             }
             self.0.insert(key(&name), history);
         }
-        due.sort_by_key(|(step, failed_ms, _)| (*step, *failed_ms));
+        due.sort_by_key(|(step, failed_ms, answered_ms, _)| (*step, *failed_ms, *answered_ms));
+        due.truncate(MAX_RENEWALS_PER_ROUND);
         due.into_iter()
-            .map(|(step, _, name)| (name, step))
+            .map(|(step, .., name)| (name, step))
             .collect()
     }
 

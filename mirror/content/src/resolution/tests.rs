@@ -215,6 +215,10 @@ impl AnswerSources for WorldSources {
         Box::pin(async { None })
     }
 
+    fn health(&self) -> BoxFuture<'_, RegistryHealth> {
+        Box::pin(async { RegistryHealth::Healthy })
+    }
+
     fn withdraw(&self) -> BoxFuture<'_, ()> {
         self.give(Need::Withdraw, ())
     }
@@ -314,8 +318,9 @@ proptest! {
             (Answer::Outage(_), resolved) => prop_assert_eq!(seen(resolved), world.grant.map(Answer::Digest)),
             (own, resolved) => prop_assert_eq!(seen(resolved), Some(own)),
         }
-        // A refusal costs a look-up only if a public record depends on it.
-        if matches!(world.own, Answer::Status(_)) && !facts.has_public_record {
+        // A refusal costs a look-up only if the content may be public.
+        let is_private = facts.is_known_private || facts.has_private_record;
+        if matches!(world.own, Answer::Status(status) if is_private || !matches!(status, 401 | 403)) && !facts.has_public_record {
             prop_assert_eq!(needs, [Need::Own]);
         }
     }
@@ -344,7 +349,8 @@ proptest! {
         ]),
     ) {
         let (resolved, needs) = World { failed_login: Some(failure), ..world }.resolve(facts);
-        prop_assert!(world.fails_anonymous_clients() || !needs.contains(&Need::LookUp));
+        let is_refused = matches!(failure, LoginFailure::Refused(_));
+        prop_assert!(is_refused || world.fails_anonymous_clients() || !needs.contains(&Need::LookUp));
         match resolved {
             Resolved::Failed(_) => {}
             _ if !matches!(failure, LoginFailure::TokenService(_)) => prop_assert!(false, "{resolved:?}"),

@@ -316,9 +316,16 @@ impl AccessChecker {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.access.store().tag(repository, tag)?;
                 // If the clock was set back, the grant still limits how long the tag is served.
-                let age = now_ms().saturating_sub(record.checked_ms);
+                let age = if record.is_demoted() {
+                    0
+                } else {
+                    now_ms().saturating_sub(record.checked_ms)
+                };
                 let upstream = self.upstreams.get(&repository.registry)?;
-                let limit = upstream.tag_stale().min(MAX_STALE_AGE);
+                let limit = upstream
+                    .tag_stale()
+                    .unwrap_or(MAX_STALE_AGE)
+                    .min(MAX_STALE_AGE);
                 (u128::from(age) < limit.as_millis()).then_some(record.digest)?
             }
         };
@@ -396,13 +403,14 @@ impl AccessChecker {
         Err(OwnAnswer::Outage(cause))
     }
 
-    /// A 404 for known content would end its grants, so it must be the registry's own.
+    /// A 404 for known content would end its grants, so it must be the registry's own. The response must not show which digests
+    /// this node knows, so all are checked.
     async fn check_route(&self, request: &AccessRequest) -> Result<(), UpstreamError> {
         let known = self.known(&request.repository, &request.target);
+        let is_checked = digest_of(&request.target).is_some()
+            || known.is_some_and(|it| !self.is_withdrawn(request, it.digest));
         match self.upstreams.get(&request.repository.registry) {
-            Some(upstream) if known.is_some_and(|it| !self.is_withdrawn(request, it.digest)) => {
-                Box::pin(upstream.check_route()).await
-            }
+            Some(upstream) if is_checked => Box::pin(upstream.check_route()).await,
             _ => Ok(()),
         }
     }

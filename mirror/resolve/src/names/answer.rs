@@ -114,6 +114,10 @@ impl PublicContent {
         self.age_ms.min(self.renewed_age_ms.unwrap_or(u64::MAX))
     }
 
+    pub(super) fn is_in_first_day(&self) -> bool {
+        self.seen_age_ms() < super::freshness::millis(super::MAX_STALE_AGE)
+    }
+
     pub(super) fn with_manifest(self, media_type: String, content: Bytes) -> Self {
         Self {
             media_type,

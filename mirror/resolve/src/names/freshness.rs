@@ -1,13 +1,13 @@
 //! When upstream's answers become stale and expire: pure arithmetic over unix milliseconds.
 //!
 //! A repository counts as public for ten minutes after the registry has sent any of its content anonymously. Its blobs
-//! are served without a request in that time. In an outage, stale answers are served for `tag_stale`.
+//! are served without a request in that time. In an outage, `tag_stale` may limit how long stale answers are served.
 
 use std::time::Duration;
 
 /// A repository counts as public for this long after an anonymous request to it was answered.
 pub(super) const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
-/// While upstream is unreachable, its last answer about access is used for this long, unless `tag_stale` is longer.
+/// In an outage, names that no node renews are served for this long, unless `tag_stale` is set.
 pub const MAX_STALE_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

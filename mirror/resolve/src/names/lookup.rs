@@ -6,6 +6,7 @@
 //!
 //! The last known answer is used only after a request for this very name has failed or is overdue, here or at an owner.
 
+use std::future::pending;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Asker;
+use super::last_known::FailedLookup;
 use super::registry::CheckMethod;
 use crate::names::{LookupAnswer, PublicContent, RefusalKind};
 
@@ -35,9 +37,13 @@ pub(super) trait LookupSources: Sync {
         budget: RequestBudget,
     ) -> impl Future<Output = LookupAnswer> + Send;
     fn reach(&self) -> RegistryReach;
-    /// From this node or another, after the registry has failed with `cause`.
-    fn last_known(&self, cause: FailureCause)
-    -> impl Future<Output = Option<PublicContent>> + Send;
+    /// Probes the registry if the cluster has an answer that may have to stand in. Returns whether the probe gets no response.
+    fn is_registry_silent(&self) -> impl Future<Output = bool> + Send;
+    /// From this node or another.
+    fn last_known(
+        &self,
+        lookup: FailedLookup,
+    ) -> impl Future<Output = Option<PublicContent>> + Send;
     /// The last version of content that the registry has removed, if it is to be served.
     fn removed(&self) -> impl Future<Output = Option<PublicContent>> + Send;
     fn record_owners(&self, have_failed: bool);
@@ -59,7 +65,15 @@ pub(super) struct Lookup<S> {
 
 impl<S: LookupSources> Lookup<S> {
     pub(super) async fn run(&self) -> LookupAnswer {
-        let answer = self.current_answer().await;
+        // The probe takes as long as the request, and must end within the client's time too.
+        let is_silent =
+            sleep(timeouts::PROBE_AFTER_WAIT).then(|()| self.sources.is_registry_silent());
+        let is_silent = is_silent.boxed().shared();
+        let answer = tokio::select! {
+            biased;
+            answer = self.current_answer(is_silent.clone()) => answer,
+            never = is_silent.then(|_| pending()) => never,
+        };
         let is_missing = matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::NotFound);
         if is_missing
             && self.asker != Asker::Peer
@@ -70,14 +84,17 @@ impl<S: LookupSources> Lookup<S> {
         answer
     }
 
-    async fn current_answer(&self) -> LookupAnswer {
+    async fn current_answer(&self, is_silent: impl Future<Output = bool> + Send) -> LookupAnswer {
         let (began_at, owner_waits) = (Instant::now(), Notify::new());
         let has_probed = OnceLock::new();
         let probe = async {
             let _ = has_probed.set(());
-            Watched::new(&self.budget, |budget| self.sources.probe(budget))
-                .in_time()
-                .await
+            let mut head = Watched::new(&self.budget, |budget| self.sources.probe(budget));
+            tokio::select! {
+                biased;
+                verdict = head.in_time() => verdict,
+                true = sleep(timeouts::HANGING_REGISTRY).then(|()| is_silent) => None,
+            }
         };
         let probe = probe.boxed().shared();
         let of_owner = tokio::select! {
@@ -170,7 +187,7 @@ impl<S: LookupSources> Lookup<S> {
         } else {
             self.head_start
         };
-        let owners_until = Instant::now() + timeouts::OWNER_LOOKUP + timeouts::SLOW_REGISTRY;
+        let owners_until = Instant::now() + timeouts::OWNER_ANSWER;
         sleep(head_start).await;
         let sent_at = Instant::now();
         let cause = match probe.await {
@@ -232,7 +249,11 @@ impl<S: LookupSources> Lookup<S> {
             return answer;
         };
         // The registry may be up, so an old answer would mislead the other node.
-        if cause == FailureCause::NotContacted && self.asker == Asker::Peer {
+        if matches!(
+            cause,
+            FailureCause::NotContacted | FailureCause::RefusesNode
+        ) && self.asker == Asker::Peer
+        {
             return answer;
         }
         let is_starting = Instant::now() < self.starting_until;
@@ -253,12 +274,16 @@ impl<S: LookupSources> Lookup<S> {
         of_owner: Option<PublicContent>,
         cause: FailureCause,
     ) -> Option<LookupAnswer> {
-        let found = match of_owner {
-            Some(found) => found,
-            // The request has not left this node's queue.
-            None if self.is_tag && cause == FailureCause::Pending => return None,
-            None => self.sources.last_known(cause).await?,
+        // The request has not left this node's queue.
+        if of_owner.is_none() && self.is_tag && cause == FailureCause::Pending {
+            return None;
+        }
+        let lookup = FailedLookup {
+            cause,
+            of_owner,
+            is_for_peer: self.asker == Asker::Peer,
         };
+        let found = self.sources.last_known(lookup).await?;
         // The registry has not confirmed the tag for this look-up, even if `tag_ttl` has not run out.
         let stale = found.stale || self.is_tag;
         Some(LookupAnswer::Found(PublicContent {

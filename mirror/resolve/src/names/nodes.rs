@@ -1,9 +1,8 @@
 //! Asks other nodes about a repository, and records their answers.
 //!
-//! A mirror's answer about a tag counts only in an [outage](FailureCause::outage), and if no seed has a part in the registry. It
-//! is never fresh, so the client gets it with a `Warning` header. A seed that learns a tag has the next seed in the
-//! repository's order learn it too. So with seeds, a tag is served in an outage as this node or one of those two knew
-//! it.
+//! A mirror's answer about a tag counts only in an outage, and is never fresh, so the client gets it with a `Warning` header.
+//! A seed that learns a tag has the next seed in the repository's order learn it too. Without seeds, a mirror that sees a tag
+//! move tells the owning mirrors, since a scheduler names only a few of a tag's holders.
 //!
 //! Schedulers must learn neither names nor digests of private content. So the search for the last known answer sends
 //! them a hash of the repository's name, and the digest or a hash of the tag only if a node has seen that repository public.
@@ -11,11 +10,13 @@
 use std::time::Duration;
 
 use darner_mirror_swarm::{Peers, SwarmHandle};
-use darner_mirror_upstream::{RegistryReach, RequestBudget};
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key, tag_key};
 use darner_proto::name::{Reference, Repository};
-use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::peer::{
+    FailureCause, HeldDigest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
+};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
@@ -25,6 +26,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::{LookupAnswer, PublicContent, accept, digest_of};
+use super::outage_probe::RefusedRequest;
 use super::records::{Records, StalenessLimit};
 use super::{freshness, owners};
 use crate::served_from::ServedFrom;
@@ -37,6 +39,7 @@ pub(super) struct OtherNodes {
     pub(super) swarm: SwarmHandle,
     pub(super) peers: Peers,
     pub(super) shutdown: ProcessShutdown,
+    pub(super) takes_tags_only_from_seeds: bool,
 }
 
 impl OtherNodes {
@@ -111,59 +114,13 @@ impl OtherNodes {
         }
     }
 
-    /// The last known answer, from this node or another.
-    pub(super) async fn last_known(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        cause: FailureCause,
-    ) -> Option<PublicContent> {
-        if !self.has_seeds(repository) {
-            // The owners may not have been asked, and one may know that the target is withdrawn.
-            let swarm = &self.swarm;
-            let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
-            let request = ResolveRequest::new(repository, target, ResolveMode::Held);
-            join_all(
-                owners
-                    .iter()
-                    .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD)),
-            )
-            .await;
-        }
-        let held = || {
-            self.records
-                .held(repository, target, StalenessLimit::Stretched)
-        };
-        let of_holders = async {
-            let trusts_mirrors = self.is_left_to_mirrors(repository, target, cause).await;
-            self.ask_holders(
-                repository,
-                target,
-                StalenessLimit::Stretched,
-                trusts_mirrors,
-            )
-            .await
-        };
-        match held().await {
-            Some(own) if digest_of(target).is_some() => Some(own),
-            // A client of another node may have pulled the tag after it moved. Each answer is recorded as it arrives.
-            Some(_) => {
-                let upstream = self.records.upstream(repository);
-                let limit = match upstream.map(|it| it.status(None).reach) {
-                    Some(RegistryReach::Hanging) => timeouts::NEWER_RECORD,
-                    _ => timeouts::HELD_RECORD,
-                };
-                let _ = timeout(limit, of_holders).await;
-                held().await
-            }
-            None => match of_holders.await {
-                Some(found) => Some(found),
-                None => {
-                    Box::pin(self.fetch_tagged_manifest(repository, target)).await?;
-                    held().await
-                }
-            },
-        }
+    /// The repository's owners, except this node.
+    pub(super) fn other_owners(&self, repository: &Repository) -> Vec<Host> {
+        owners::others(
+            repository,
+            &self.swarm.owners_for(repository),
+            &self.swarm.me().id,
+        )
     }
 
     /// Gets the manifest that this node's record of a tag names from its holders, if the store lacks it.
@@ -185,7 +142,6 @@ impl OtherNodes {
             repository,
             &target.by_digest(digest),
             StalenessLimit::Stretched,
-            false,
         )
         .await
     }
@@ -209,7 +165,7 @@ impl OtherNodes {
         }
         // A tag may have moved since this node heard of it.
         let from_holders = self
-            .ask_holders(repository, target, StalenessLimit::Removed, false)
+            .ask_holders(repository, target, StalenessLimit::Removed)
             .await;
         held.into_iter()
             .chain(from_holders)
@@ -253,6 +209,60 @@ impl OtherNodes {
         self.shutdown.spawn(async move {
             nodes.ask_node(&seed, &request, timeouts::HELD_RECORD).await;
         });
+    }
+
+    /// Tells the owning mirrors what the registry has just named for a tag.
+    pub(super) fn report_move(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        held: HeldDigest,
+    ) {
+        if self.has_seeds(repository) {
+            return;
+        }
+        let request = ResolveRequest::new(repository, target, ResolveMode::Moved(held));
+        let nodes = self.clone();
+        self.shutdown.spawn(async move {
+            let owners = nodes.other_owners(&request.repository);
+            join_all(
+                owners
+                    .iter()
+                    .map(|it| nodes.exchange(it, &request, timeouts::PEER_MANIFEST)),
+            )
+            .await;
+        });
+    }
+
+    /// Keeps what another mirror reports in that way. The record is never fresh.
+    pub(super) async fn keep_move(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        held: HeldDigest,
+    ) {
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return;
+        };
+        let known = self.records.store.tag(repository, tag);
+        if !self.has_seeds(repository) && known.is_none_or(|it| it.digest != held.digest) {
+            let age_ms = held.age_ms.max(self.records.fresh_for_ms(repository));
+            let checked_ms = now_ms().saturating_sub(age_ms);
+            let by_digest = target.by_digest(held.digest);
+            let has_manifest = self
+                .records
+                .held(repository, &by_digest, StalenessLimit::Stretched)
+                .await
+                .is_some()
+                || self
+                    .ask_holders(repository, &by_digest, StalenessLimit::Stretched)
+                    .await
+                    .is_some();
+            if has_manifest {
+                self.records
+                    .keep_tag(repository, tag, held.digest, checked_ms);
+            }
+        }
     }
 
     /// Copies the record of the seed that has asked this one to learn a tag.
@@ -349,7 +359,8 @@ impl OtherNodes {
             LookupAnswer::Refused(_) if host.role != Role::Seed => return None,
             LookupAnswer::Refused(refusal) => {
                 // The seed may not know that the repository was public, so this node checks for an outage itself.
-                let outage = self.outage_behind(repository, target, refusal.kind);
+                let outage =
+                    self.outage_behind(repository, target, refusal.kind, RefusedRequest::OfSeed);
                 if let Some(cause) = Box::pin(outage).await {
                     return Some(cause.into());
                 }
@@ -423,7 +434,7 @@ impl OtherNodes {
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
-    async fn record_answer(
+    pub(super) async fn record_answer(
         &self,
         request: &ResolveRequest,
         found: &PublicContent,
@@ -477,48 +488,15 @@ impl OtherNodes {
         is_seed(swarm.me()) || swarm.owners_for(repository).iter().any(is_seed)
     }
 
-    /// Whether a mirror's answer about a tag is used: the registry has an outage, and no seed has a part in it. Seeds may decline a
-    /// registry that no setting names, so they are asked whether they do now.
-    async fn is_left_to_mirrors(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        cause: FailureCause,
-    ) -> bool {
-        if digest_of(target).is_some() || cause.outage().is_none() {
-            return false;
-        }
-        if self.swarm.me().role != Role::Seed && self.swarm.seeds_decline(repository) {
-            self.ask_seeds(repository, target).await;
-        }
-        !self.has_seeds(repository)
-    }
-
-    /// The replies show whether the seeds decline the registry.
-    pub(super) async fn ask_seeds(&self, repository: &Repository, target: &ResolveTarget) {
-        let seeds = owners::owners(repository, &self.swarm.owners(), &self.swarm.me().id);
-        let request = ResolveRequest::new(repository, target, ResolveMode::Owner);
-        join_all(
-            seeds
-                .iter()
-                .map(|seed| self.exchange(seed, &request, timeouts::HELD_RECORD)),
-        )
-        .await;
-    }
-
-    /// Asks nodes that hold the repository's records or the content.
+    /// Asks nodes that hold the repository's records or the content. For a tag, those are only seeds.
     pub(super) async fn ask_holders(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
-        trusts_mirrors: bool,
     ) -> Option<PublicContent> {
-        let (mut of_target, mut of_records) = self.find_holders(repository, target).await;
-        if !trusts_mirrors {
-            of_target = owners::trusted(target, of_target);
-            of_records = owners::trusted(target, of_records);
-        }
+        let (of_target, of_records) = self.find_holders(repository, target).await;
+        let [of_target, of_records] = [of_target, of_records].map(|it| owners::trusted(target, it));
         let holders = owners::holders(of_target, of_records, &self.swarm.me().id);
         self.newest(&holders, repository, target, limit).await
     }
@@ -555,7 +533,9 @@ impl OtherNodes {
     ) -> Option<PublicContent> {
         let mode = match limit {
             StalenessLimit::Removed => ResolveMode::Removed,
-            StalenessLimit::Fresh | StalenessLimit::Stretched => ResolveMode::Held,
+            StalenessLimit::Fresh | StalenessLimit::Stretched | StalenessLimit::FirstDay => {
+                ResolveMode::Held
+            }
         };
         let request = ResolveRequest::new(repository, target, mode);
         let mut requests: FuturesUnordered<_> = holders
@@ -563,7 +543,9 @@ impl OtherNodes {
             .map(|host| self.ask_node(host, &request, timeouts::PEER_MANIFEST))
             .collect();
         let mut newest = loop {
-            if let Some(LookupAnswer::Found(found)) = requests.next().await? {
+            if let Some(LookupAnswer::Found(found)) = requests.next().await?
+                && (limit != StalenessLimit::FirstDay || found.is_in_first_day())
+            {
                 break found;
             }
         };
@@ -582,7 +564,7 @@ impl OtherNodes {
 }
 
 /// When upstream last confirmed that the repository of another node's answer is public.
-fn public_since(mode: ResolveMode, found: &PublicContent, requested_ms: u64) -> u64 {
+pub(super) fn public_since(mode: ResolveMode, found: &PublicContent, requested_ms: u64) -> u64 {
     match mode {
         // The verdict may be past the usual limits, but it is no older than the answer itself.
         ResolveMode::Removed => requested_ms.saturating_sub(found.seen_age_ms()),

@@ -3,28 +3,33 @@
 //! | the refusal | it is an outage if |
 //! |---|---|
 //! | 404 | `/v2/` gets 404 too, as from a gateway without a route |
-//! | 401 or 403, at a registry with `public_registry` | another public repository is refused too, as at Docker Hub in September 2025 |
+//! | 403 | `/v2/` gets 403 too, as for an address that a firewall refuses |
+//! | 401 or 403, at a registry with `public_registry` | a [probe](darner_mirror_upstream::Upstream::probe) finds that it refuses everyone, or is down |
+//! | 401 | `assume_down` names the registry |
 //!
-//! Each probe costs requests, so a node sends one only if the cluster has something to lose. Without a repository to probe it
-//! believes the refusal.
+//! Each probe costs requests, so a node sends one only if the cluster has something to lose. A 403 for content is always checked, since its
+//! withdrawal would outrank the records of other nodes.
 
-use std::time::Duration;
-
-use darner_mirror_upstream::Upstream;
+use darner_mirror_upstream::{DownCause, RegistryHealth};
 use darner_proto::id::{Role, repository_key};
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
-use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
 use super::answer::RefusalKind;
-use super::freshness;
 use super::nodes::OtherNodes;
-use super::records::{StalenessLimit, public_stale_for};
+use super::records::StalenessLimit;
 
-/// A registry that has just answered also answers the probe quickly, unless it has an outage.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RefusedRequest {
+    OfSeed,
+    Forbidden,
+    /// Some registries respond so for every private repository.
+    TokenForbidden,
+    /// This node's request has got another status.
+    Other,
+}
 
 impl OtherNodes {
     /// `kind` is `NotFound` for a 404. Any other stands for a refusal of access.
@@ -33,17 +38,38 @@ impl OtherNodes {
         repository: &Repository,
         target: &ResolveTarget,
         kind: RefusalKind,
+        request: RefusedRequest,
     ) -> Option<FailureCause> {
         let upstream = self.records.upstream(repository)?;
         // A seed has looked at the rest of the cluster.
         let asks_cluster = self.swarm.me().role == Role::Seed || !self.has_seeds(repository);
         if kind == RefusalKind::NotFound {
             let is_held = self.is_held(repository, target, asks_cluster).await;
-            (is_held && upstream.check_route().await.is_err()).then_some(FailureCause::NO_ROUTE)
-        } else {
-            let refuses_all = self.refuses_all(&upstream, repository, asks_cluster).await;
-            refuses_all.then_some(FailureCause::RefusesAll)
+            return (is_held && upstream.check_route().await.is_err())
+                .then_some(FailureCause::NO_ROUTE);
         }
+        let is_assumed_down =
+            upstream.status(None).health == RegistryHealth::Down(DownCause::Assumed);
+        if (is_assumed_down || upstream.is_public())
+            && self.was_public(repository, asks_cluster).await
+        {
+            let is_login = kind == RefusalKind::Repository && request != RefusedRequest::Forbidden;
+            return match self.health(repository).await {
+                RegistryHealth::Down(DownCause::Assumed) => {
+                    is_login.then_some(FailureCause::RefusesWhileDown)
+                }
+                RegistryHealth::RefusingEveryone | RegistryHealth::Down(_) => {
+                    Some(FailureCause::RefusesAll)
+                }
+                RegistryHealth::RefusingNode if request != RefusedRequest::OfSeed => {
+                    Some(FailureCause::RefusesNode)
+                }
+                _ => None,
+            };
+        }
+        let may_be_address = request == RefusedRequest::Forbidden
+            || request == RefusedRequest::TokenForbidden && self.was_public(repository, true).await;
+        (may_be_address && upstream.refuses_node().await).then_some(FailureCause::RefusesNode)
     }
 
     /// Whether this node or another may have a record of `target` that a 404 would withdraw.
@@ -59,7 +85,7 @@ impl OtherNodes {
             .withdrawn_at(repository, Some(target))
             .is_some()
         {
-            return false;
+            return self.records.moved_to(repository, target).is_some();
         }
         let kept = self
             .records
@@ -79,30 +105,9 @@ impl OtherNodes {
                 .map_or(true, |(holders, _)| !holders.is_empty())
     }
 
-    async fn refuses_all(
-        &self,
-        upstream: &Upstream,
-        repository: &Repository,
-        asks_cluster: bool,
-    ) -> bool {
-        let (registry, store) = (&repository.registry, &self.records.store);
-        if !upstream.is_public() {
-            return false;
-        }
-        let lasts = public_stale_for(upstream).max(upstream.keep_removed());
-        let mut known = self.records.public(registry);
-        let now = now_ms();
-        known.retain(|(_, since)| now.saturating_sub(*since) < freshness::millis(lasts));
-        let own = probe_target(repository, &known).map(|it| it.name.clone());
-        let built_in = || {
-            upstream
-                .public_witness()
-                .filter(|it| *it != repository.name)
-        };
-        let Some(witness) = own.or_else(built_in) else {
-            return false;
-        };
-        let was_public = known.iter().any(|(known, _)| known == repository)
+    async fn was_public(&self, repository: &Repository, asks_cluster: bool) -> bool {
+        let store = &self.records.store;
+        store.public_since(repository).is_some()
             || asks_cluster
                 && store.withdrawn_at(repository, None).is_none()
                 && timeout(
@@ -110,64 +115,6 @@ impl OtherNodes {
                     self.swarm.find(&repository_key(repository)),
                 )
                 .await
-                .is_ok_and(|holders| !holders.is_empty());
-        if !was_public
-            || timeout(
-                PROBE_TIMEOUT,
-                Box::pin(upstream.allows_anonymous_reads(&witness)),
-            )
-            .await
-                == Ok(true)
-        {
-            return false;
-        }
-        tracing::warn!(%registry, source = %repository, %witness, "the registry refuses access to public repositories; treating it as an outage");
-        true
-    }
-}
-
-/// Picks a repository to probe when `refused` is denied: in another namespace if possible, the most recently public
-/// first.
-fn probe_target<'a>(
-    refused: &Repository,
-    known: &'a [(Repository, u64)],
-) -> Option<&'a Repository> {
-    let others = known.iter().filter(|(other, _)| other != refused);
-    let chosen =
-        others.max_by_key(|(other, since)| (namespace(other) != namespace(refused), *since));
-    chosen.map(|(witness, _)| witness)
-}
-
-fn namespace(repository: &Repository) -> Option<&str> {
-    repository.name.as_str().split('/').next()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_probe_prefers_another_namespace() {
-        let repository = |name: &str| Repository {
-            registry: "docker.io".parse().unwrap(),
-            name: name.parse().unwrap(),
-        };
-        let known = |names: &[&str]| -> Vec<_> {
-            let names = names.iter().zip(1..);
-            names
-                .map(|(name, since)| (repository(name), since))
-                .collect()
-        };
-        for (names, expected) in [
-            (&["a/1", "b/1", "c/1", "a/2"][..], Some("c/1")),
-            (&["a/1", "a/2", "a/3"], Some("a/3")),
-            (&["a/1"], None),
-            // Only other nodes know it as public.
-            (&["b/1", "c/1"], Some("c/1")),
-        ] {
-            let known = known(names);
-            let chosen = probe_target(&repository("a/1"), &known);
-            assert_eq!(chosen, expected.map(repository).as_ref(), "{names:?}");
-        }
+                .is_ok_and(|holders| !holders.is_empty())
     }
 }

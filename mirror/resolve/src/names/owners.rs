@@ -33,6 +33,13 @@ pub(super) fn owners(repository: &Repository, owners: &[Host], me: &HostId) -> V
         .collect()
 }
 
+/// The repository's owners except this node, in rendezvous order.
+pub(super) fn others(repository: &Repository, owners: &[Host], me: &HostId) -> Vec<Host> {
+    let ordered = rendezvous::order_by_weight(&repository_key(repository), owners, |host| host);
+    let owners = ordered.into_iter().take(MAX_OWNERS);
+    owners.filter(|host| host.id != *me).cloned().collect()
+}
+
 /// The seed that is asked for the repository's tags when this one is gone.
 pub(super) fn next_seed(repository: &Repository, owners: &[Host], me: &HostId) -> Option<Host> {
     let key = repository_key(repository);

@@ -15,10 +15,12 @@ use darner_mirror_store::{
     ContentStore, LinkRecord, RecordsToRemove, Senders, StoreError, TagRecord,
 };
 use darner_mirror_swarm::SwarmHandle;
-use darner_mirror_upstream::{Upstream, Upstreams, declared_media_type};
+use darner_mirror_upstream::{
+    Upstream, Upstreams, declared_media_type, referrers_subject, serves_models,
+};
 use darner_proto::digest::Digest;
-use darner_proto::id::{repository_key, tag_key};
-use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::id::{registry_key, repository_key, tag_key};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{ResolveReply, ResolveTarget};
 use darner_service::clock::now_ms;
 use http::HeaderValue;
@@ -43,6 +45,8 @@ pub(super) enum StalenessLimit {
     Fresh,
     /// Stale too, because upstream cannot be asked.
     Stretched,
+    /// The same after a failure that ends the cover after a day.
+    FirstDay,
     /// Stale too, because upstream has removed the content.
     Removed,
 }
@@ -56,21 +60,10 @@ struct RecordLifetimes {
 }
 
 impl StalenessLimit {
-    fn lifetimes(self, upstream: &Upstream) -> RecordLifetimes {
-        let (tag, public) = match self {
-            Self::Removed => (upstream.keep_removed(), upstream.keep_removed()),
-            Self::Fresh | Self::Stretched => (upstream.tag_stale(), public_stale_for(upstream)),
-        };
-        RecordLifetimes {
-            tag: (upstream.tag_ttl(), tag),
-            public: (PUBLIC_FOR, public),
-        }
-    }
-
     fn admits(self, state: RecordFreshness) -> bool {
         match self {
             Self::Fresh => state == RecordFreshness::Fresh,
-            Self::Stretched | Self::Removed => state <= RecordFreshness::Stretched,
+            Self::Stretched | Self::FirstDay | Self::Removed => state <= RecordFreshness::Stretched,
         }
     }
 }
@@ -85,11 +78,6 @@ pub(super) struct Records {
     future_times: Arc<LazyCache<u64, Instant>>,
     /// When upstream last confirmed each manifest to an anonymous client.
     pub(super) confirmed: Arc<LazyCache<(Repository, Digest), Instant>>,
-}
-
-/// How long a repository counts as public while upstream is unreachable.
-pub(super) fn public_stale_for(upstream: &Upstream) -> Duration {
-    MAX_STALE_AGE.max(upstream.tag_stale())
 }
 
 impl Records {
@@ -114,6 +102,36 @@ impl Records {
             .map_or(0, |upstream| freshness::millis(upstream.tag_ttl()))
     }
 
+    /// Without `tag_stale`, the names that nodes renew do not expire, since a renewal would have found their withdrawal.
+    fn lifetimes(
+        &self,
+        upstream: &Upstream,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+        limit: StalenessLimit,
+    ) -> RecordLifetimes {
+        let is_renewed = || match target {
+            _ if serves_models(&repository.registry) => false,
+            Some(ResolveTarget::Manifest(Reference::Tag(tag)))
+                if referrers_subject(tag).is_some() =>
+            {
+                false
+            }
+            Some(ResolveTarget::Blob(_)) => self.store.is_protected(repository, None),
+            target => self.store.is_protected(repository, target),
+        };
+        let (tag, public) = match (limit, upstream.tag_stale()) {
+            (StalenessLimit::Removed, _) => (upstream.keep_removed(), upstream.keep_removed()),
+            (_, Some(tag_stale)) => (tag_stale, tag_stale.max(MAX_STALE_AGE)),
+            (StalenessLimit::Stretched, None) if is_renewed() => (Duration::MAX, Duration::MAX),
+            (_, None) => (MAX_STALE_AGE, MAX_STALE_AGE),
+        };
+        RecordLifetimes {
+            tag: (upstream.tag_ttl(), tag),
+            public: (PUBLIC_FOR, public),
+        }
+    }
+
     /// Answers from the records, if possible.
     pub(super) async fn held(
         &self,
@@ -122,7 +140,7 @@ impl Records {
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
         let upstream = self.upstream(repository)?;
-        let lifetimes = limit.lifetimes(&upstream);
+        let lifetimes = self.lifetimes(&upstream, repository, Some(target), limit);
         let confirmed_for = match (target, limit) {
             (ResolveTarget::Manifest(Reference::Digest(digest)), StalenessLimit::Fresh) => {
                 Some(self.confirmed_for(repository, digest).await?)
@@ -141,13 +159,59 @@ impl Records {
         Some(found)
     }
 
+    /// A stale answer with another image of the tag than `newest`.
+    pub(super) async fn held_other_than(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        newest: &Digest,
+    ) -> Option<PublicContent> {
+        let (target, limit) = (
+            ResolveTarget::Manifest(Reference::Tag(tag.clone())),
+            StalenessLimit::Stretched,
+        );
+        let record = self.store.other_tag_record(repository, tag, newest)?;
+        if self.store.tag(repository, tag).as_ref() == Some(&record) {
+            return self.held(repository, &target, limit).await;
+        }
+        let lifetimes = self.lifetimes(
+            &self.upstream(repository)?,
+            repository,
+            Some(&target),
+            limit,
+        );
+        let age = self
+            .age(record.checked_ms, (Duration::ZERO, lifetimes.tag.1))
+            .await;
+        let is_deleted = self.withdrawn_at(repository, Some(&target)).is_some()
+            && self.moved_to(repository, &target).is_none();
+        if is_deleted || !limit.admits(age.state) {
+            return None;
+        }
+        let found = self
+            .held(repository, &target.by_digest(record.digest), limit)
+            .await?;
+        Some(PublicContent {
+            age_ms: age.age_ms,
+            stale: true,
+            public_ms: freshness::public_left(found.age_ms, true),
+            ..found
+        })
+    }
+
     /// When [`Records::held`] stops serving the repository in an outage, or a tag of it. This does not count as a use.
     pub(super) fn served_until_ms(
         &self,
         repository: &Repository,
         tag: Option<(&Tag, &TagRecord)>,
     ) -> Option<u64> {
-        let lifetimes = StalenessLimit::Stretched.lifetimes(&self.upstream(repository)?);
+        let target = tag.map(|(tag, _)| ResolveTarget::Manifest(Reference::Tag(tag.clone())));
+        let lifetimes = self.lifetimes(
+            &self.upstream(repository)?,
+            repository,
+            target.as_ref(),
+            StalenessLimit::Stretched,
+        );
         let end = |at_ms: u64, lasts| at_ms.min(now_ms()).saturating_add(freshness::millis(lasts));
         let public_end = end(self.store.public_since(repository)?, lifetimes.public.1);
         Some(tag.map_or(public_end, |(tag, record)| {
@@ -214,9 +278,8 @@ impl Records {
         limit: StalenessLimit,
         lifetimes: RecordLifetimes,
     ) -> Option<PublicContent> {
-        let public = self
-            .age(self.store.public_since(repository)?, lifetimes.public)
-            .await;
+        let public_ms = self.store.public_since(repository)?;
+        let public = self.age(public_ms, lifetimes.public).await;
         if !limit.admits(public.state) {
             return None;
         }
@@ -224,6 +287,12 @@ impl Records {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.store.tag(repository, tag)?;
                 let mut record_age = self.age(record.checked_ms, lifetimes.tag).await;
+                if record.is_demoted() {
+                    record_age.state = self
+                        .age(public_ms, (Duration::ZERO, lifetimes.tag.1))
+                        .await
+                        .state;
+                }
                 let mut renewed_age_ms = None;
                 if let Some(renewed_ms) = self.store.tag_renewed_at(repository, tag) {
                     // A renewal does not say what the tag resolves to now, so it makes no record fresh.
@@ -424,6 +493,15 @@ impl Records {
         }
     }
 
+    /// Records that the tag has once resolved to another image than it does now.
+    pub(super) fn keep_earlier_tag(&self, repository: &Repository, tag: &Tag, record: TagRecord) {
+        self.keep_tag(repository, tag, record.digest, record.checked_ms);
+        log_failure(
+            repository,
+            self.store.set_earlier_tag(repository, tag, record),
+        );
+    }
+
     /// Records that the tag and `digest` both existed at `at_ms`, if the tag's record has that digest.
     pub(super) fn keep_renewal(
         &self,
@@ -486,13 +564,11 @@ impl Records {
             log_failure(repository, self.store.set_public(repository, since_ms));
         }
         if known.is_none() {
-            self.swarm.announce(vec![repository_key(repository)]);
+            self.swarm.announce(vec![
+                repository_key(repository),
+                registry_key(&repository.registry),
+            ]);
         }
-    }
-
-    /// The registry's public repositories, and when each was last confirmed as public.
-    pub(super) fn public(&self, registry: &RegistryName) -> Vec<(Repository, u64)> {
-        self.store.public_repositories(registry)
     }
 }
 

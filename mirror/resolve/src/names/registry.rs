@@ -19,7 +19,7 @@ use darner_mirror_upstream::{
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_proto::peer::{FailureCause, HeldDigest, LookupFailure, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind, digest_of};
 use super::coalescing::{self, UPSTREAM_PACING};
 use super::nodes::OtherNodes;
+use super::outage_probe::RefusedRequest;
 use super::records::{Records, StalenessLimit};
 use super::refusals::refusal_kind;
 use crate::flights::Flights;
@@ -55,6 +56,8 @@ pub(super) enum CheckMethod {
 enum CheckFailure {
     /// `None` if the registry demands a login.
     Refused(Option<UpstreamRefusal>),
+    /// The token service has responded with 403.
+    TokenForbidden,
     Failed(LookupFailure),
 }
 
@@ -147,14 +150,10 @@ impl RegistryChecks {
         {
             return RefusalKind::NotFound.into();
         }
-        let last_known = self
-            .0
-            .nodes
-            .last_known(&repository, &target, FailureCause::Unreachable);
         let before = upstream.status(None);
         let has_substitute = before.is_cut_off()
             && before.responded_at.is_none()
-            && Box::pin(last_known).await.is_some();
+            && Box::pin(self.0.nodes.is_held(&repository, &target, true)).await;
         let upstream = if has_substitute {
             upstream.with_substitute()
         } else {
@@ -208,10 +207,7 @@ impl RegistryChecks {
             .head_manifest(&repository.name, reference, Access::Anonymous);
         match head.await.map_err(|error| check.failure_of(&error)) {
             Ok(head) => Ok(head.digest),
-            Err(CheckFailure::Refused(response)) => {
-                Err(check.refused(response, CheckMethod::Head).await)
-            }
-            Err(CheckFailure::Failed(failure)) => Err(LookupAnswer::Unavailable(failure)),
+            Err(failure) => Err(check.failed(failure, CheckMethod::Head).await),
         }
     }
 
@@ -266,8 +262,7 @@ impl RunningCheck {
         };
         match result {
             Ok(found) => self.found(found).await,
-            Err(CheckFailure::Refused(response)) => self.refused(response, method).await,
-            Err(CheckFailure::Failed(failure)) => LookupAnswer::Unavailable(failure),
+            Err(failure) => self.failed(failure, method).await,
         }
     }
 
@@ -335,7 +330,6 @@ impl RunningCheck {
             repository,
             &target,
             StalenessLimit::Stretched,
-            false,
         ))
         .await
         {
@@ -346,7 +340,7 @@ impl RunningCheck {
             .tag(repository, tag)
             .is_none_or(|known| known.digest != named)
         {
-            // Other nodes hear of it as a withdrawal.
+            // Other nodes hear of it as a withdrawal that names the digest.
             records
                 .withdraw(repository, &self.target, self.requested_ms)
                 .await;
@@ -421,7 +415,8 @@ impl RunningCheck {
                 .upstream
                 .blob(&repository.name, digest, 0..size.min(1), size)
                 .await
-            && let refused @ CheckFailure::Refused(_) = self.failure_of(&error)
+            && let refused @ (CheckFailure::Refused(_) | CheckFailure::TokenForbidden) =
+                self.failure_of(&error)
         {
             return Err(refused);
         }
@@ -495,6 +490,11 @@ impl RunningCheck {
             UpstreamErrorKind::NotFound => {
                 CheckFailure::Refused(Some(UpstreamRefusal::of_status(StatusCode::NOT_FOUND)))
             }
+            UpstreamErrorKind::Denied
+                if error.demands_login() && status == Some(StatusCode::FORBIDDEN) =>
+            {
+                CheckFailure::TokenForbidden
+            }
             UpstreamErrorKind::Denied => CheckFailure::Refused(
                 status
                     .filter(|_| !error.demands_login())
@@ -520,10 +520,13 @@ impl RunningCheck {
                 .await;
         }
         if let ResolveTarget::Manifest(Reference::Tag(tag)) = &self.target {
+            let (nodes, known) = (&self.shared.nodes, records.store.tag(repository, tag));
             records.keep_tag(repository, tag, found.digest, self.requested_ms);
-            self.shared
-                .nodes
-                .replicate_to_next_seed(repository, &self.target);
+            nodes.replicate_to_next_seed(repository, &self.target);
+            if known.is_none_or(|known| known.digest != found.digest) {
+                let (digest, age_ms) = (found.digest, self.age_ms());
+                nodes.report_move(repository, &self.target, HeldDigest { digest, age_ms });
+            }
         }
         LookupAnswer::Found(PublicContent {
             age_ms: self.age_ms(),
@@ -531,11 +534,15 @@ impl RunningCheck {
         })
     }
 
-    async fn refused(
-        &self,
-        response: Option<UpstreamRefusal>,
-        method: CheckMethod,
-    ) -> LookupAnswer {
+    async fn failed(&self, failure: CheckFailure, method: CheckMethod) -> LookupAnswer {
+        let (response, request) = match failure {
+            CheckFailure::Failed(failure) => return LookupAnswer::Unavailable(failure),
+            CheckFailure::TokenForbidden => (None, RefusedRequest::TokenForbidden),
+            CheckFailure::Refused(Some(it)) if it.status == StatusCode::FORBIDDEN => {
+                (Some(it), RefusedRequest::Forbidden)
+            }
+            CheckFailure::Refused(response) => (response, RefusedRequest::Other),
+        };
         let (nodes, records) = (&self.shared.nodes, self.records());
         let (repository, target) = (&self.repository, &self.target);
         let is_about_access = response
@@ -546,7 +553,8 @@ impl RunningCheck {
         }
         let kind = refusal_kind(response.as_ref(), records.refused_name(repository, target));
         if (is_about_access || kind == RefusalKind::NotFound)
-            && let Some(cause) = Box::pin(nodes.outage_behind(repository, target, kind)).await
+            && let Some(cause) =
+                Box::pin(nodes.outage_behind(repository, target, kind, request)).await
         {
             return cause.into();
         }

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::RequestBudget;
+use darner_mirror_upstream::{Access, RequestBudget};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Repository, Tag};
@@ -21,14 +21,14 @@ use darner_proto::peer::{
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::freshness::millis;
 use super::records::StalenessLimit;
 use super::{LookupAnswer, PublicContent, Resolver};
 use crate::served_from::ServedFrom;
 
-/// A quarter of the time for which an answer is served in an outage.
+/// A withdrawal may go unnoticed for this long.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// An answer serves the renewals of all holders for this long. None of them is due again at once.
 const SHARED_FOR: Duration = Duration::from_secs(11 * 1800);
@@ -139,6 +139,9 @@ impl Resolver {
                         Some(LookupAnswer::Found(found)) => {
                             requested_ms.saturating_sub(found.seen_age_ms())
                         }
+                        Some(other) if other.failure() == Some(FailureCause::NotContacted) => {
+                            continue;
+                        }
                         Some(other) => return self.after_seed(name, other.failure()).await,
                         None => continue,
                     }
@@ -176,8 +179,9 @@ impl Resolver {
         // This node may know no second repository, and would take that outage for the withdrawal of its name.
         if failure == Some(FailureCause::RefusesAll) {
             let upstream = self.nodes.records.upstream(&name.repository)?;
-            let is_allowed = Box::pin(upstream.allows_anonymous_reads(&name.repository.name));
-            if timeout_at(Instant::now() + HEAD_TIMEOUT, is_allowed).await != Ok(true) {
+            let head =
+                upstream.head_manifest(&name.repository.name, &name.reference, Access::Anonymous);
+            if !matches!(timeout(HEAD_TIMEOUT, Box::pin(head)).await, Ok(Ok(_))) {
                 return Some(RenewalOutcome::Unanswered);
             }
         }

@@ -8,6 +8,7 @@ use darner_proto::peer::{FailureCause, ResolveTarget};
 use tokio::time::Instant;
 
 use super::answer::{LookupAnswer, digest_of};
+use super::last_known::FailedLookup;
 use super::lookup::Lookup;
 use super::registry::CheckMethod;
 use super::{Asker, Resolver};
@@ -89,11 +90,17 @@ impl LookupSources for ClusterSources<'_> {
         upstream.map_or(RegistryReach::Open, |it| it.status(None).reach)
     }
 
-    async fn last_known(&self, cause: FailureCause) -> Option<PublicContent> {
+    async fn is_registry_silent(&self) -> bool {
+        let nodes = &self.resolver.nodes;
+        Box::pin(nodes.is_held(self.repository, self.target, true)).await
+            && nodes.health(self.repository).await.is_silent()
+    }
+
+    async fn last_known(&self, lookup: FailedLookup) -> Option<PublicContent> {
         Box::pin(
             self.resolver
                 .nodes
-                .last_known(self.repository, self.target, cause),
+                .last_known(self.repository, self.target, lookup),
         )
         .await
     }

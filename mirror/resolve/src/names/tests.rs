@@ -110,6 +110,7 @@ impl ResolverTestNode {
             &upstreams,
             &swarm,
             Peers::new(&host.id, &identity, &shutdown).unwrap(),
+            false,
             &shutdown,
         );
         let routes = Router::new()

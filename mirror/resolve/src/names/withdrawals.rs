@@ -175,6 +175,7 @@ impl Records {
             Some(Withdrawal {
                 whole_repository: target.is_none(),
                 age_ms: now_ms().saturating_sub(store.withdrawn_at(repository, target)?),
+                moved_to: target.and_then(|it| self.moved_to(repository, it)),
             })
         };
         // The 404 for an unknown blob gets no probe. It may be a gateway's, or precede a push, so other nodes do not hear of it.
@@ -195,6 +196,27 @@ impl Records {
         } else {
             self.withdraw(repository, target, at_ms).await
         };
+        if let (Some(digest), ResolveTarget::Manifest(Reference::Tag(tag))) =
+            (withdrawal.moved_to, target)
+            && self.store.withdrawn_at(repository, Some(target)) == Some(at_ms)
+        {
+            self.keep_tag(repository, tag, digest, at_ms);
+        }
+    }
+
+    /// The manifest that upstream has named for a tag, and has not sent. Such a record has a withdrawal of the same time, which
+    /// outranks the older records of other nodes.
+    pub(super) fn moved_to(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<Digest> {
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return None;
+        };
+        let withdrawn_ms = self.store.withdrawn_at(repository, Some(target))?;
+        let record = self.store.tag(repository, tag)?;
+        (record.checked_ms == withdrawn_ms).then_some(record.digest)
     }
 
     pub(super) fn keeps_removed(&self, repository: &Repository) -> bool {

@@ -45,7 +45,7 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
             token_service: given(&rule.token_service),
             keep_private_on_node: rule.keep_private_on_node,
             tag_ttl: time(rule.tag_ttl_ms, defaults.tag_ttl),
-            tag_stale: time(rule.tag_stale_ms, defaults.tag_stale),
+            tag_stale: rule.tag_stale_ms.map(Duration::from_millis),
             keep_removed: time(rule.keep_removed_ms, defaults.keep_removed),
             ..defaults
         },

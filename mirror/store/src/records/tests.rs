@@ -237,3 +237,34 @@ fn a_tag_of_an_earlier_version_opens_and_its_renewal_lasts_until_the_tag_moves()
     changes.extend(records.set_tag(&repository(0), &tag, &record(2), 9));
     assert_eq!(reopened(&changes), (blob(2), true, 0));
 }
+
+#[test]
+fn a_tag_of_an_earlier_version_has_no_earlier_record_until_it_gets_one() {
+    let tag: Tag = "v1".parse().unwrap();
+    let record = |number| TagRecord {
+        digest: blob(number),
+        checked_ms: 1,
+    };
+    // As 0.5.0 writes it after a renewal.
+    let mut old = with_protection(record(2).encode(), true);
+    old.extend(7_u64.to_be_bytes());
+    let mut changes = vec![IndexChange::set(
+        IndexTable::Tags,
+        tag_key(&repository(0), &tag),
+        old,
+    )];
+    let reopened = |changes: &[IndexChange]| {
+        let records = StoreRecords::load(&index(changes));
+        let aged = &records.repositories[&repository(0)].tags[&tag];
+        (
+            aged.record.digest,
+            aged.renewed_ms,
+            aged.earlier.as_ref().map(|it| it.digest),
+        )
+    };
+    assert_eq!(reopened(&changes), (blob(2), 7, None));
+    let mut records = StoreRecords::load(&index(&changes));
+    changes.extend(records.set_earlier(&repository(0), &tag, record(1)));
+    changes.extend(records.set_tag(&repository(0), &tag, &record(2), 8));
+    assert_eq!(reopened(&changes), (blob(2), 7, Some(blob(1))));
+}

@@ -1,11 +1,11 @@
-//! Asks other nodes for private content while its registry is down. The caller limits the time.
+//! Asks other nodes about a failing registry, and for its private content. The caller limits the time.
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::invalid::Invalid;
-use darner_proto::name::Repository;
 use darner_proto::outage::answer::OutageAnswer;
-use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
+use darner_proto::outage::knowledge::{RegistryKnowledge, RegistryQuestion};
+use darner_proto::peer::ResolveRequest;
 use darner_proto::wire;
 use http::Method;
 use prost::Message as _;
@@ -16,12 +16,10 @@ impl Peers {
     pub async fn ask_in_outage(
         &self,
         host: &Host,
-        repository: &Repository,
-        target: &ResolveTarget,
+        name: &ResolveRequest,
     ) -> Result<OutageAnswer, PeerError> {
-        let name = ResolveRequest::new(repository, target, ResolveMode::Held);
         let request = PeerRequest {
-            body: wire::ResolveRequest::from(&name).encode_to_vec().into(),
+            body: wire::ResolveRequest::from(name).encode_to_vec().into(),
             ..PeerRequest::new(Method::POST, "/outage".to_owned())
         };
         self.outage_answer(host, request).await
@@ -35,6 +33,23 @@ impl Peers {
     ) -> Result<OutageAnswer, PeerError> {
         let request = PeerRequest::new(Method::GET, format!("/tasks/{digest}/public"));
         self.outage_answer(host, request).await
+    }
+
+    pub async fn ask_about_registry(
+        &self,
+        host: &Host,
+        question: &RegistryQuestion,
+    ) -> Result<RegistryKnowledge, PeerError> {
+        let request = PeerRequest {
+            body: wire::RegistryQuestion::from(question)
+                .encode_to_vec()
+                .into(),
+            ..PeerRequest::new(Method::POST, "/registry".to_owned())
+        };
+        let bytes = read_bounded(self.send(host, request).await?).await?;
+        let knowledge = wire::RegistryKnowledge::decode(bytes)
+            .map_err(|error| Invalid::new("answer", error.to_string()))?;
+        Ok(knowledge.try_into()?)
     }
 
     async fn outage_answer(

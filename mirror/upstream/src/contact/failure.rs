@@ -16,6 +16,8 @@ pub(crate) enum ConnectCause {
     Silence,
     Refused,
     UnknownAuthority,
+    /// It was valid, and from a trusted CA.
+    ExpiredCertificate,
     InvalidCertificate,
     NoTls,
     /// The host has ended the connection during the handshake, or just after it.
@@ -37,6 +39,9 @@ impl ConnectCause {
                 // Such as a certificate that is its own authority.
                 | CertificateError::Other(_),
             )) => Self::UnknownAuthority,
+            Some(rustls::Error::InvalidCertificate(
+                CertificateError::Expired | CertificateError::ExpiredContext { .. },
+            )) => Self::ExpiredCertificate,
             Some(rustls::Error::InvalidCertificate(_)) => Self::InvalidCertificate,
             Some(rustls::Error::InvalidMessage(_)) => Self::NoTls,
             Some(_) => Self::Handshake,
@@ -48,6 +53,14 @@ impl ConnectCause {
             }
             None => Self::Silence,
         }
+    }
+
+    /// Whether other CA certificates may help.
+    pub(crate) fn is_about_trust(self) -> bool {
+        matches!(
+            self,
+            Self::UnknownAuthority | Self::InvalidCertificate | Self::ExpiredCertificate
+        )
     }
 
     /// The cause and its remedy. A host that `was_reached` before needs no other settings.
@@ -65,7 +78,7 @@ impl ConnectCause {
                 "the certificate is from an unknown authority",
                 "Add that to the node's trust store or containerd's certs.d, or set ca_file in the registry's [[upstream]]",
             ),
-            Self::InvalidCertificate => (
+            Self::ExpiredCertificate | Self::InvalidCertificate => (
                 "the certificate has expired or is for another name",
                 "Replace it, or check this node's clock",
             ),
@@ -117,8 +130,8 @@ mod tests {
             ),
             (
                 tls(CertificateError::Expired.into()),
-                InvalidCertificate,
-                InvalidCertificate,
+                ExpiredCertificate,
+                ExpiredCertificate,
             ),
         ] {
             assert_eq!(ConnectCause::of(&error, false), direct, "{error}");

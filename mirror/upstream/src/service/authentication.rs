@@ -9,6 +9,7 @@ use super::auth_steps;
 use crate::challenge::{Challenge, TokenService};
 use crate::endpoint::Endpoint;
 use crate::error::{UpstreamErrorKind, UpstreamFault};
+use crate::health::has_empty_challenge;
 use crate::metrics::UpstreamRequestKind;
 use crate::request::{RegistryRequest, RequestAccount};
 use crate::service::auth_steps::{AuthResponseSummary, RegistryAuthStep, SentCredential};
@@ -206,6 +207,10 @@ impl Authentication {
                 || !response.is_denied() && response.status != StatusCode::BAD_REQUEST
             {
                 token.inspect(|token| token.record_accepted());
+                return Ok(response);
+            }
+            // No other token would help, and the operator's account is not at fault.
+            if token.is_some() && has_empty_challenge(response.status, &response.headers) {
                 return Ok(response);
             }
             if response.is_denied() {

@@ -1,23 +1,23 @@
-//! Tells a gateway without a route from a registry that lacks a name. Traefik and others answer 404 for every path while the
-//! registry behind them is down, and a registry never does so for `/v2/`.
+//! Turns the refusals that are failures into errors, so that they withdraw nothing.
 //!
+//! Traefik and others answer 404 for every path while the registry behind them is down, and a registry never does so for `/v2/`.
 //! Clients ask for missing names all day, and most are not worth a second request. So a caller that would lose held content
-//! [checks the route](Upstream::check_route). After one such finding this layer checks each 404, until the registry answers.
+//! [checks the route](crate::Upstream::check_route). After one such finding this layer checks each 404, until the registry answers.
+//!
+//! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its database is down. That is a
+//! refusal only if a [probe](crate::health) finds the registry healthy.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::StatusCode;
-use tokio::time::timeout;
+use http::header::AUTHORIZATION;
 
+use crate::RegistryHealth;
 use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
-use crate::request::RegistryRequest;
+use crate::health::has_empty_challenge;
+use crate::request::{RegistryRequest, RequestAccount};
 use crate::service::{RegistryResult, RegistryService};
-use crate::{Upstream, UpstreamError};
-
-/// A gateway that has just answered 404 repeats that at once.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn send(
     endpoint: Arc<Endpoint>,
@@ -25,10 +25,26 @@ pub(super) async fn send(
     next: RegistryService,
 ) -> RegistryResult {
     let is_verbatim = request.is_verbatim;
+    let has_token = matches!(request.account, RequestAccount::Node(_))
+        || request.headers.contains_key(AUTHORIZATION);
     let (result, failures) = (next.send(request).await, &endpoint.transport.failures);
+    if let Ok(response) = &result
+        && !endpoint.is_cache
+        && (response.status.is_success() || response.status == StatusCode::UNAUTHORIZED)
+    {
+        endpoint.health.record_answer();
+        if has_token
+            && !is_verbatim
+            && has_empty_challenge(response.status, &response.headers)
+            && endpoint.probe().await != RegistryHealth::Healthy
+        {
+            return Err(UpstreamFault::EmptyChallenge);
+        }
+    }
     let is_in_doubt = match &result {
         Ok(response) if response.status.is_success() => {
             failures.set_unrouted(false);
+            endpoint.health.record_success();
             false
         }
         Ok(response) => {
@@ -44,24 +60,4 @@ pub(super) async fn send(
         endpoint.check_route().await?;
     }
     result
-}
-
-impl Endpoint {
-    pub(crate) async fn check_route(&self) -> Result<(), UpstreamFault> {
-        if self.is_cache || self.transport.hub.is_some() {
-            return Ok(());
-        }
-        let ping = timeout(PROBE_TIMEOUT, Box::pin(self.transport.ping(None))).await;
-        let is_unrouted = matches!(ping, Ok(Ok(ping)) if ping.status() == StatusCode::NOT_FOUND);
-        self.transport.failures.set_unrouted(is_unrouted);
-        (!is_unrouted).then_some(()).ok_or(UpstreamFault::Unrouted)
-    }
-}
-
-impl Upstream {
-    /// Fails if `/v2/` gets 404 too, so that an earlier 404 says nothing about its name.
-    pub async fn check_route(&self) -> Result<(), UpstreamError> {
-        let checked = self.inner.registry.check_route().await;
-        checked.map_err(|fault| self.inner.to_error(fault))
-    }
 }

@@ -149,8 +149,7 @@ async fn with_retries(
         if request.is_further_range && endpoint.transport.slots.is_gateway_share_used() {
             return Err(fault);
         }
-        if request.download.is_none() && !fault.is_limit() && endpoint.down_probes.has_just_failed()
-        {
+        if request.download.is_none() && !fault.is_limit() && endpoint.health.has_just_failed() {
             return Err(fault);
         }
         let pause = pauses.of_request(request, &fault, is_requeued);

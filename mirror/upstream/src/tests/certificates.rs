@@ -1,4 +1,4 @@
-//! The client certificate is sent to the registry and to no other host.
+//! The client certificate is sent to the registry and to no other host, and a registry's certificate may change.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -238,4 +238,23 @@ async fn a_missing_or_rejected_client_certificate_is_explained() {
             everything(&error)
         );
     }
+}
+
+#[tokio::test]
+async fn a_new_ca_is_read_after_a_certificate_error() {
+    let (old, new) = (Authority::new(), Authority::new());
+    let registry = Host::start(&new, |_| sent("200 OK", "", "123")).await;
+    let trusted = file(&old.certificate.pem());
+    let upstream = client(settings::UpstreamSettings {
+        ca_file: Some(trusted.to_path_buf()),
+        ..settings(format!("https://{}", registry.address))
+    })
+    .upstream;
+    assert_eq!(
+        upstream.probe().await,
+        RegistryHealth::Failing(FailingCause::Certificate)
+    );
+    std::fs::write(&trusted, new.certificate.pem()).unwrap();
+    tokio::time::sleep(crate::clients::RELOAD_AFTER).await;
+    assert_eq!(size(&upstream, b"a").await.unwrap(), 3);
 }

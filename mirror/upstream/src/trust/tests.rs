@@ -57,3 +57,54 @@ fn a_list_without_certificates_is_refused() {
         );
     }
 }
+
+#[test]
+fn only_a_certificate_of_a_trusted_ca_counts_as_expired() {
+    let mut parameters = CertificateParams::default();
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let key = KeyPair::generate().unwrap();
+    let ca = parameters.self_signed(&key).unwrap();
+    let mut expired = CertificateParams::new(vec!["reg.test".to_owned()]).unwrap();
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let issuer = rcgen::Issuer::new(parameters, key);
+    let expired = expired
+        .signed_by(&KeyPair::generate().unwrap(), &issuer)
+        .unwrap();
+    for (trusted, name, is_expired) in [
+        (&ca, "reg.test", true),
+        (&ca, "other.test", false),
+        (&self_signed(), "reg.test", false),
+    ] {
+        let mut roots = RootCertStore::empty();
+        roots.add(trusted.der().clone()).unwrap();
+        let chains = WebPkiServerVerifier::builder_with_provider(
+            Arc::new(roots),
+            Arc::new(default_provider()),
+        );
+        let verifier = ExpiryLast(ListedCertVerifier {
+            chains: chains.build().unwrap(),
+            listed: Vec::new(),
+        });
+        let (name, now) = (
+            ServerName::try_from(name).unwrap(),
+            Duration::from_secs(1_767_225_600),
+        );
+        let error = verifier
+            .verify_server_cert(
+                expired.der(),
+                &[],
+                &name,
+                &[],
+                UnixTime::since_unix_epoch(now),
+            )
+            .unwrap_err();
+        assert_eq!(
+            matches!(
+                error,
+                rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })
+            ),
+            is_expired,
+            "{error}"
+        );
+    }
+}

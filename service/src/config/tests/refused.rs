@@ -579,14 +579,6 @@ fn a_setting_for_outages_that_would_open_nothing_is_refused() {
     let many = format!("open_in_outage = {:?}", vec!["a.example/app"; 257]);
     for (settings, fault) in [
         (
-            "assume_down = [\"a.example\"]".to_owned(),
-            "opens nothing of a.example",
-        ),
-        (
-            format!("{listed}assume_down = [\"b.example\"]"),
-            "opens nothing of b.example",
-        ),
-        (
             format!("{listed}[store]\nprivate_capacity = 0"),
             "needs a store for private content",
         ),
@@ -594,7 +586,7 @@ fn a_setting_for_outages_that_would_open_nothing_is_refused() {
     ] {
         mirror(&settings).refused(ProcessCommand::Mirror, "darner.toml:", fault);
     }
-    let assumed = mirror(&format!("{listed}assume_down = [\"a.example\"]"));
+    let assumed = mirror("assume_down = [\"a.example\"]");
     assert_eq!(
         assumed
             .load(ProcessCommand::Mirror)

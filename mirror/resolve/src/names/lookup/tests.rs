@@ -127,7 +127,14 @@ impl LookupSources for WorldSources {
         answer(verdict, ServedFrom::Upstream).unwrap()
     }
 
-    async fn last_known(&self, _: FailureCause) -> Option<PublicContent> {
+    async fn is_registry_silent(&self) -> bool {
+        false
+    }
+
+    async fn last_known(&self, lookup: FailedLookup) -> Option<PublicContent> {
+        if lookup.of_owner.is_some() {
+            return lookup.of_owner;
+        }
         assert!(
             self.has_failed.load(Relaxed),
             "no request has failed: {:?}",

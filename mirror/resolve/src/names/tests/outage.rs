@@ -92,8 +92,8 @@ async fn refusing_all_requests_is_an_outage() {
         assert_eq!((tag.digest, tag.stale), (image.manifest, true));
         assert!(found(node.tag("c/d", "v1").await).stale);
     }
-    // Each refusal has its own probe.
-    assert_eq!(fake.asked("/manifests/latest"), 6);
+    // Each refusal has its own probe, which asks for both repositories.
+    assert_eq!(fake.asked("HEAD /v2/c/d/manifests/sha256:"), 6);
     let unknown = node.tag("e/f", "v1").await;
     assert_eq!(unknown, ResolveReply::NotPublic);
     fake.fail(None);
@@ -117,7 +117,7 @@ async fn a_repository_is_private_where_another_is_still_public() {
         let held = node.held(repository, v1()).await;
         assert!(matches!(held, ResolveReply::Unavailable { .. }), "{held:?}");
     }
-    assert_eq!(fake.asked("HEAD /v2/d/e/manifests/latest"), 2);
+    assert_eq!(fake.asked("HEAD /v2/d/e/manifests/sha256:"), 2);
 }
 
 #[tokio::test]
@@ -150,10 +150,16 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
     let ask = async || {
         let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Owner);
         let answer = node.resolver.nodes.ask_node(&seed.host, &request, MINUTE);
-        answer.await.expect("an answer")
+        answer.await
     };
+    fake.fail(Some(StatusCode::UNAUTHORIZED));
+    assert!(matches!(
+        ask().await,
+        Some(LookupAnswer::Unavailable { .. })
+    ));
+    // A seed whose address is refused counts as absent.
     fake.fail(Some(StatusCode::FORBIDDEN));
-    assert!(matches!(ask().await, LookupAnswer::Unavailable { .. }));
+    assert!(ask().await.is_none());
     found(node.held("a", v1()).await);
 }
 
@@ -212,7 +218,7 @@ async fn a_long_tag_stale_applies_to_digests_and_is_not_extended_by_other_nodes(
     let (fake, day_ms) = (MockRegistry::start(), 24 * 3_600_000);
     let image = fake.image("a", 10);
     let settings = settings::UpstreamSettings {
-        tag_stale: Duration::from_millis(30 * day_ms),
+        tag_stale: Some(Duration::from_millis(30 * day_ms)),
         ..settings_for(&fake, Duration::ZERO)
     };
     let seed = ResolverTestNode::start_with(("seed", Role::Seed), settings.clone(), &[]).await;

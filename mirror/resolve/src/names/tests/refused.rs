@@ -97,7 +97,7 @@ async fn a_403_for_a_served_name_withdraws_the_repository_until_it_is_served_aga
     found(node.tag("a", "v2").await);
     assert_eq!(node.tag("a", "v1").await, ResolveReply::TargetRefused);
     assert!(is_held(other).await && !is_held(forbidden).await);
-    assert_eq!(fake.asked("GET "), 2, "a refusal costs no GET");
+    assert_eq!(fake.asked("GET /v2/a/"), 2, "a refusal costs no GET");
 }
 
 #[tokio::test]

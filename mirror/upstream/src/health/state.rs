@@ -1,0 +1,151 @@
+//! Decides whether a caller gets the last verdict, or waits for a probe. Pure.
+//!
+//! One probe runs at a time. "Down" stands for a moment. Any other verdict serves only the callers that arrived before its probe
+//! began, since it may let a refusal withdraw an image.
+
+use std::time::Duration;
+
+use darner_proto::timeouts::HANGING_REGISTRY;
+use tokio::time::Instant;
+
+use super::verdict::{PrivateOpening, RegistryHealth};
+
+/// A rollout costs a failing registry one probe per node in this time.
+const DOWN_FOR: Duration = Duration::from_secs(1);
+/// For this long after a failed probe, requests are sent once. A pull in an outage probes more often than that.
+const NO_RETRIES_FOR: Duration = Duration::from_secs(5);
+/// For this long after a probe without a response, the next one need not be awaited to its end.
+const SILENT_FOR: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct HealthState {
+    last: Option<EndedProbe>,
+    running_since: Option<Instant>,
+    /// A request has succeeded since the last probe.
+    has_served: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct EndedProbe {
+    health: RegistryHealth,
+    began_at: Instant,
+    ended_at: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HealthStep {
+    Known(RegistryHealth),
+    /// The caller starts a probe.
+    Start,
+    /// For the end of the running probe, or until this time.
+    Wait(Option<Instant>),
+}
+
+impl HealthState {
+    pub(super) fn next(&mut self, arrived_at: Instant, now: Instant) -> HealthStep {
+        let stands = |last: &EndedProbe| {
+            last.began_at >= arrived_at
+                || last.health.is_down() && arrived_at < last.ended_at + DOWN_FOR
+        };
+        if let Some(last) = self.last.filter(stands) {
+            return HealthStep::Known(last.health);
+        }
+        let Some(began_at) = self.running_since else {
+            self.running_since = Some(now);
+            return HealthStep::Start;
+        };
+        let silent = self
+            .last
+            .filter(|it| it.health.is_silent() && began_at < it.ended_at + SILENT_FOR);
+        match silent {
+            Some(last) if now >= began_at + HANGING_REGISTRY => HealthStep::Known(last.health),
+            _ => HealthStep::Wait(silent.map(|_| began_at + HANGING_REGISTRY)),
+        }
+    }
+
+    /// Returns whether the verdict has changed.
+    pub(super) fn probe_ended(&mut self, health: RegistryHealth, now: Instant) -> bool {
+        let before = self.last();
+        self.has_served = false;
+        self.last = Some(EndedProbe {
+            health,
+            began_at: self.running_since.take().unwrap_or(now),
+            ended_at: now,
+        });
+        health != before
+    }
+
+    pub(super) fn request_succeeded(&mut self) {
+        self.has_served = true;
+    }
+
+    pub(super) fn last(&self) -> RegistryHealth {
+        self.last.map_or(RegistryHealth::Healthy, |it| it.health)
+    }
+
+    pub(super) fn has_just_failed(&self, now: Instant) -> bool {
+        self.last.is_some_and(|last| {
+            !self.has_served
+                && last.health.opens_private() == PrivateOpening::AfterAnyFailure
+                && !last.health.is_silent()
+                && self.running_since.unwrap_or(now) < last.ended_at + NO_RETRIES_FOR
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use HealthStep::{Known, Start, Wait};
+    use RegistryHealth::Healthy;
+
+    use super::super::DownCause;
+    use super::*;
+
+    const FAILS: RegistryHealth = RegistryHealth::Down(DownCause::NoConnection);
+    const SILENT: RegistryHealth = RegistryHealth::Down(DownCause::Silence);
+    const MOMENT: Duration = Duration::from_millis(1);
+
+    /// The state after a probe, with its end.
+    fn after(health: RegistryHealth) -> (HealthState, Instant) {
+        let (mut state, began) = (HealthState::default(), Instant::now());
+        assert_eq!(state.next(began, began), Start);
+        assert_eq!(state.next(began, began), Wait(None));
+        let ended = began + 2 * MOMENT;
+        assert_eq!(state.probe_ended(health, ended), health != Healthy);
+        assert_eq!(state.next(began, ended), Known(health));
+        (state, ended)
+    }
+
+    #[test]
+    fn a_failure_stands_for_a_second_and_an_answer_not_at_all() {
+        let (mut state, ended) = after(Healthy);
+        assert_eq!(state.next(ended - MOMENT, ended), Start);
+        let (mut state, ended) = after(FAILS);
+        let last = ended + DOWN_FOR - MOMENT;
+        assert_eq!(state.next(last, last), Known(FAILS));
+        assert_eq!(state.next(last + MOMENT, last + MOMENT), Start);
+    }
+
+    #[test]
+    fn retries_return_with_an_answer_or_after_five_seconds() {
+        let (mut state, ended) = after(FAILS);
+        assert!(state.has_just_failed(ended + DOWN_FOR));
+        assert!(!state.has_just_failed(ended + NO_RETRIES_FOR));
+        state.request_succeeded();
+        assert!(!state.has_just_failed(ended + DOWN_FOR));
+        state.probe_ended(Healthy, ended + DOWN_FOR);
+        assert!(!state.has_just_failed(ended + DOWN_FOR));
+    }
+
+    #[test]
+    fn a_known_hang_is_not_awaited_again_and_ends_with_a_slow_answer() {
+        let (mut state, ended) = after(SILENT);
+        let (began, later) = (ended + DOWN_FOR, ended + DOWN_FOR + HANGING_REGISTRY);
+        assert_eq!(state.next(began, began), Start);
+        assert_eq!(state.next(began, began), Wait(Some(later)));
+        assert_eq!(state.next(began, later), Known(SILENT));
+        state.probe_ended(Healthy, later + MOMENT);
+        assert_eq!(state.next(later, later + MOMENT), Start);
+        assert_eq!(state.next(later, later + 2 * HANGING_REGISTRY), Wait(None));
+    }
+}
