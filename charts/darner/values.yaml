@@ -50,8 +50,12 @@ defaultUpstream: docker.io
 # Private repositories that every node may pull from the cluster, without credentials, while their registry is down:
 # ["harbor.example/team/*"], or ["*"]. Read docs/how-to/outages.md first.
 openInOutage: []
-# Registries that count as down for openInOutage although they respond, as when a cloud issues no tokens. Remove them after the outage.
+# Registries that count as down although they respond, as when a cloud issues no tokens. A 401 from them counts as a failure, so
+# nodes serve the public images that they hold, and the images of openInOutage. Remove the registries after the outage.
 assumeDown: []
+# Where seeds read a registry, nodes take its public tags only from the seeds, even while the registry is down. A compromised
+# mirror then cannot forge a tag, but a tag that no seed knows fails in an outage.
+tagsOnlyFromSeeds: false
 
 # The proxy through which mirrors and seeds reach registries. Give them the one that containerd has:
 #   https: http://proxy.example:3128     # with a password: { secret: company-proxy, key: url }
@@ -287,7 +291,9 @@ mirror:
   # Keeps that directory when the chart is uninstalled. Imported images are always kept. So is the cache if the API
   # server does not confirm that the DaemonSet was deleted; the mirror logs that.
   keepData: false
-  # Mirrors also trust the CA certificates of their node. The init container copies them from /etc.
+  # Mirrors also trust the CA certificates of their node. The init container copies them from /etc, and the mirror mounts the
+  # node's CA bundle, so a CA from update-ca-certificates or update-ca-trust needs no restart. That mount needs
+  # containerd.configure and containerd.certsDir at their defaults.
   nodeTrustStore: true
   # For public and private content together. store.private_capacity in `settings` gives private content separate space.
   capacity: 20GiB

@@ -7,6 +7,7 @@ imagePullSecrets:
   - name: registry-login
 openInOutage: ["registry.example.com:5000/team/*", "*.dkr.ecr.us-east-1.amazonaws.com/*"]
 assumeDown: ["registry.example.com:5000"]
+tagsOnlyFromSeeds: true
 upstreams:
   - name: registry.example.com:5000
     url: https://registry.example.com:5000

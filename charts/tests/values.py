@@ -141,6 +141,13 @@ def one_proxy_serves_mirrors_and_seeds() -> None:
     assert variables("proxy=null") == [[], [], []]
 
 
+def tags_only_from_seeds_is_written_only_if_true() -> None:
+    for value, expected in {"true": True, "false": None, "null": None}.items():
+        files = render(f"--set=tagsOnlyFromSeeds={value}")["ConfigMap/darner-settings"]["data"]
+        for role in ("mirror", "seed"):
+            assert tomllib.loads(files[f"{role}.toml"])["registry"].get("tags_only_from_seeds") == expected, value
+
+
 def mirrors_report_events_with_any_runtime() -> None:
     objects = render("--set=mirror.containerd.configure=false")
     (role,) = (it for name, it in objects.items() if name.startswith("ClusterRole/") and name.endswith("-mirror"))
@@ -269,9 +276,36 @@ def long_running_containers_get_only_what_they_need() -> None:
             [(paths[it["name"]], it.get("readOnly")) for it in container["volumeMounts"] if it["name"] in paths]
             for container in pod["containers"]
         )
-        assert all(path.endswith(("/var/lib/darner", ".content")) for path, _ in mirror), mirror
+        assert all(path.endswith(("/var/lib/darner", ".content", "/bundle")) for path, _ in mirror), mirror
         assert all(path.endswith(("/etc/containerd", "/certs.d")) for path, _ in sidecar), sidecar
         assert [path for path, is_read_only in sidecar if not is_read_only] == [expected]
+
+
+def mirrors_mount_the_nodes_ca_bundle_through_a_link() -> None:
+    links = "/run/darner-mounts/n/darner_trust-store"
+    for flag in ("--set=fastUnpack.enabled=true", "--set=fastUnpack.enabled=false"):
+        objects = render("--namespace=n", flag)
+        pod = pod_of(objects.pop(MIRROR))
+        paths = {it["name"]: it.get("hostPath") for it in pod["volumes"]}
+        assert paths["trust-store-links"] == {"path": links, "type": "DirectoryOrCreate"}, flag
+        assert paths["node-trust-store"] == {"path": f"{links}/bundle", "type": ""}, flag
+        mounts = [
+            (container["name"], it["name"], it["mountPath"], it.get("readOnly"))
+            for container in pod["initContainers"] + pod["containers"]
+            for it in container["volumeMounts"]
+            if "trust-store" in it["name"]
+        ]
+        # A container that can write the link can mount any directory of the node.
+        assert mounts == [
+            ("init", "trust-store-links", "/trust-store-links", None),
+            ("mirror", "node-trust-store", "/run/darner-trust-store", True),
+        ], flag
+        assert "--trust-store-links=/trust-store-links" in pod["initContainers"][0]["args"], flag
+        assert "trust-store" not in str(objects), flag
+    assert '"/run/darner-trust-store"' in (HERE / "../../cli/setup/src/trust_store.rs").read_text()
+    assert "trust-store" not in str(render("--set=mirror.nodeTrustStore=false"))
+    for value in ("certsDir=/certs.d", "configure=false"):
+        assert "darner-mounts" not in str(render(f"--set=mirror.containerd.{value}")), value
 
 
 def fast_unpacking_costs_no_node_its_mirror() -> None:
@@ -358,6 +392,7 @@ ordinary_forms_are_taken()
 a_pushed_chart_names_its_image_unless_values_name_another()
 the_relay_is_one_seed_and_all_nodes_of_a_site_use_it()
 one_proxy_serves_mirrors_and_seeds()
+tags_only_from_seeds_is_written_only_if_true()
 mirrors_report_events_with_any_runtime()
 nested_keys_equal_dotted_keys()
 nested_keys_override_dotted_keys()
@@ -370,6 +405,7 @@ only_pull_events_let_the_manager_read_events()
 the_test_runs_beside_the_mirrors_and_only_reads()
 platforms_need_no_directory_in_etc()
 long_running_containers_get_only_what_they_need()
+mirrors_mount_the_nodes_ca_bundle_through_a_link()
 fast_unpacking_costs_no_node_its_mirror()
 a_strategy_keeps_its_zero()
 containerd_is_found_and_explicit_values_keep_their_meaning()

@@ -178,7 +178,10 @@ class Cluster:
         assert math.isclose(saved, 8 * MB, rel_tol=0.001), saved
 
     def registry_down(self) -> None:
+        held = Registry.publish(os.urandom(100))
+        assert self.node.pulls(*held, registry=UPSTREAM)
         Registry.fault = 503
+        self.expect(lambda: self.node.pulls(*held, registry=UPSTREAM), DarnerServesHeldImages=self.node.name)
         self.expect(self.pull, DarnerRegistryFails=UPSTREAM, DarnerPullsFail=self.node.name)
         assert any(f"{UPSTREAM}: the last" in self.command(it, "status") for it in self.site.nodes)
         Registry.fault = None

@@ -72,9 +72,16 @@ groups:
         annotations:
           summary: "{{ $labels.registry }} limits the rate of requests."
           description: Credentials for it in the chart's `upstreams` raise the limit.
+      - alert: DarnerServesHeldImages
+        expr: darner_degraded{part="registry"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The node at {{ $labels.instance }} serves held images for a registry that is not healthy.
+          description: Tags may be old. `darner status` names the registry, the cause and since when.
       - alert: DarnerDegraded
-        # An operator may have left a registry unmirrored on purpose. The other two parts have their own alerts.
-        expr: darner_degraded{part!~"registries|registry_reads|database"} == 1
+        # An operator may have left a registry unmirrored on purpose. The other three parts have their own alerts.
+        expr: darner_degraded{part!~"registries|registry|registry_reads|database"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -122,6 +122,9 @@ volumeMounts:
   {{- if and (eq $role "mirror") $values.containerd.configure }}
   - { name: node-authorities, mountPath: /run/darner-node, readOnly: true }
   {{- end }}
+  {{- if and (eq $role "mirror") (include "darner.followsTrustStore" $root) }}
+  - { name: node-trust-store, mountPath: /run/darner-trust-store, readOnly: true }
+  {{- end }}
   {{- if and (eq $role "mirror") $values.containerd.root }}
   - { name: chosen-containerd, mountPath: /host/containerd }
   {{- range $short, $_ := include "darner.containerdRoots" $root | fromYaml }}
@@ -241,4 +244,12 @@ securityContext:
     add: {{ toJson . }}
     {{- end }}
   seccompProfile: { type: RuntimeDefault }
+{{- end }}
+
+{{/* Not empty if mirrors mount their node's CA bundle. That needs /run/darner-mounts, which a policy for host paths may forbid
+where the chart does not look for containerd's directory. */}}
+{{- define "darner.followsTrustStore" -}}
+{{- with .Values.mirror }}
+{{- if and .nodeTrustStore .containerd.configure (eq .containerd.certsDir "auto") }}true{{ end }}
+{{- end }}
 {{- end }}

@@ -220,6 +220,9 @@ open_in_outage = {{ toJson . }}
 {{- with .Values.assumeDown }}
 assume_down = {{ toJson . }}
 {{- end }}
+{{- if .Values.tagsOnlyFromSeeds }}
+tags_only_from_seeds = true
+{{- end }}
 {{- range $index, $upstream := .Values.upstreams }}
 
 [[upstream]]

@@ -15,6 +15,7 @@
 {{- $fastUnpack := (.Values.fastUnpack).enabled }}
 {{- $configures := .Values.mirror.containerd.configure }}
 {{- $copies := or $configures $fastUnpack }}
+{{- $followsTrust := include "darner.followsTrustStore" . }}
 {{- $searched := dict }}
 {{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
@@ -133,10 +134,16 @@ spec:
             {{- if .Values.mirror.nodeTrustStore }}
             - --trust-store
             {{- end }}
+            {{- if $followsTrust }}
+            - --trust-store-links=/trust-store-links
+            {{- end }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/darner }
             {{- if or $copies .Values.mirror.nodeTrustStore }}
             - { name: node-etc, mountPath: /host/etc{{ if not $searched }}, readOnly: true{{ end }} }
+            {{- end }}
+            {{- if $followsTrust }}
+            - { name: trust-store-links, mountPath: /trust-store-links }
             {{- end }}
             {{- if $copies }}
             - { name: node-copy, mountPath: /copy }
@@ -226,6 +233,15 @@ spec:
         {{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure $fastUnpack }}
         - name: node-etc
           hostPath: { path: /etc, type: Directory }
+        {{- end }}
+        {{- if $followsTrust }}
+        # Not inside node-links, where the init container removes every other entry.
+        - name: trust-store-links
+          hostPath: { path: {{ $links }}_trust-store, type: DirectoryOrCreate }
+        # The init container links this to the directory of the node's CA bundle, or leaves it empty. With a type, the kubelet
+        # would check it too early.
+        - name: node-trust-store
+          hostPath: { path: {{ $links }}_trust-store/bundle, type: "" }
         {{- end }}
         {{- if .Values.mirror.containerd.configure }}
         - name: node-authorities

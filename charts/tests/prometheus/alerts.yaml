@@ -15,6 +15,22 @@ tests:
         exp_samples:
           - { labels: '{instance="a"}', value: 1 }
           - { labels: '{instance="b"}', value: 1 }
+  - name: one node serves held images for half an hour, and another for five minutes
+    interval: 1m
+    input_series:
+      - { series: 'darner_degraded{instance="a",part="registry"}', values: "1x30 0x30" }
+      - { series: 'darner_degraded{instance="b",part="registry"}', values: "1x5 0x55" }
+    alert_rule_test:
+      - { alertname: DarnerServesHeldImages, eval_time: 9m, exp_alerts: [] }
+      - alertname: DarnerServesHeldImages
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { instance: a, part: registry, severity: warning }
+            exp_annotations:
+              summary: The node at a serves held images for a registry that is not healthy.
+              description: Tags may be old. `darner status` names the registry, the cause and since when.
+      - { alertname: DarnerDegraded, eval_time: 20m, exp_alerts: [] }
+      - { alertname: DarnerServesHeldImages, eval_time: 31m, exp_alerts: [] }
   - name: a cluster at work, with a failure now and then
     interval: 1m
     input_series:

@@ -1,11 +1,16 @@
-//! Copies the certificate authorities that a node's runtime trusts, for a mirror in a pod.
+//! Gives a mirror in a pod the CA certificates that its node's runtime trusts: a copy of all of them when the pod starts, and a
+//! mount of the node's CA bundle for those that an operator adds later.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Args;
+use darner_service::telemetry::with_causes;
 
 use crate::host::HostRoot;
+use crate::owned_tree::{OwnedTree, TreeEntry};
 
 /// The bundles and directories that Go programs read on Linux.
 const BUNDLES: [&str; 4] = [
@@ -15,6 +20,20 @@ const BUNDLES: [&str; 4] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
 ];
 const DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
+/// The bundles that `update-ca-certificates` and `update-ca-trust` write: the path that Go programs read, and the real file.
+const GENERATED_BUNDLES: [(&str, &str); 3] = [
+    (DEBIAN_BUNDLE, DEBIAN_BUNDLE),
+    (RED_HAT_BUNDLE, RED_HAT_BUNDLE),
+    ("/etc/ssl/ca-bundle.pem", SUSE_BUNDLE),
+];
+const DEBIAN_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
+const RED_HAT_BUNDLE: &str = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem";
+const SUSE_BUNDLE: &str = "/var/lib/ca-certificates/ca-bundle.pem";
+/// The last part of the chart's host path for the bundle's directory.
+const VOLUME: &str = "/bundle";
+/// Where the chart mounts that volume in the mirror's container.
+const MOUNT: &str = "/run/darner-trust-store";
+const END_OF_KEY: &str = "PRIVATE KEY-----";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
@@ -52,6 +71,58 @@ impl TrustStoreArgs {
     }
 }
 
+/// Links the mirror's volume to the directory of the node's bundle, as [`crate::node_files`] does for the sidecar, and returns
+/// the bundle's path on the node. The volume is a directory because updates replace the bundle by a rename. Without a usable
+/// bundle, the volume is an empty directory, so that the pod still starts.
+pub(crate) fn link_volume(node: &HostRoot, links: &Path) -> Result<&'static Path, String> {
+    let bundle = find_bundle(node);
+    let entry = match bundle.as_ref().ok().and_then(|it| it.parent()) {
+        Some(directory) => TreeEntry::Link(directory.to_owned()),
+        None => TreeEntry::Directory,
+    };
+    let mut tree = OwnedTree::default();
+    tree.insert(VOLUME.into(), entry);
+    tree.write(links).map_err(|error| with_causes(&error))?;
+    bundle
+}
+
+/// Creates `link` to the mounted bundle, for a directory in `SSL_CERT_DIR`. The mount itself must not be in that variable: Red
+/// Hat's directory also has the CAs for email and code signing.
+pub(crate) fn link_mounted_bundle(bundle: &Path, link: &Path) -> io::Result<()> {
+    if link.is_symlink() {
+        fs::remove_file(link)?;
+    }
+    let name = bundle.file_name().unwrap_or_default();
+    symlink(Path::new(MOUNT).join(name), link)
+}
+
+fn find_bundle(node: &HostRoot) -> Result<&'static Path, String> {
+    let found = GENERATED_BUNDLES.into_iter().find(|&(path, real)| {
+        let traced = node.trace(Path::new(path));
+        // The init container sees only /etc, so SUSE's link is the only evidence of its bundle.
+        traced.is_some_and(|(it, _)| it == Path::new(real)) && (path != real || node.exists(real))
+    });
+    let (_, real) = found.ok_or("the node has no CA bundle in a known place")?;
+    let bundle = Path::new(real);
+    match bundle.parent().and_then(|it| file_with_key(node, it)) {
+        Some(file) => Err(format!("{} has a private key", file.display())),
+        None => Ok(bundle),
+    }
+}
+
+/// Skips links, which in the mirror's container do not lead to the node's other directories.
+fn file_with_key(node: &HostRoot, directory: &Path) -> Option<PathBuf> {
+    let mut entries = fs::read_dir(node.resolve(directory)).ok()?.flatten();
+    entries.find_map(|entry| {
+        let (path, kind) = (directory.join(entry.file_name()), entry.file_type().ok()?);
+        if kind.is_dir() {
+            return file_with_key(node, &path);
+        }
+        let has_key = kind.is_file() && node.text(&path)?.contains(END_OF_KEY);
+        has_key.then_some(path)
+    })
+}
+
 /// Each certificate in a PEM file, without the keys that it may have too.
 pub(crate) fn certificates_in(text: &str) -> impl Iterator<Item = String> {
     let bodies = text
@@ -63,10 +134,57 @@ pub(crate) fn certificates_in(text: &str) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-    use std::os::unix::fs::symlink;
-
     use super::*;
+    use crate::tests::Sandbox;
+
+    /// The target of the volume's link; `None` if the volume is an empty directory.
+    fn volume_of(node: &Sandbox) -> Option<PathBuf> {
+        let links = node.path("/links");
+        let linked = link_volume(&HostRoot::new(node.path("/")), &links);
+        let volume = links.join("bundle");
+        let target = volume.read_link().ok();
+        assert_eq!(linked.ok().and_then(Path::parent), target.as_deref());
+        assert!(target.is_some() || fs::read_dir(volume).unwrap().next().is_none());
+        target
+    }
+
+    #[test]
+    fn the_volume_is_the_directory_of_the_real_bundle() {
+        let debian = Sandbox::new(&[(DEBIAN_BUNDLE, "")]);
+        assert_eq!(volume_of(&debian), Some("/etc/ssl/certs".into()));
+
+        let red_hat = Sandbox::new(&[(RED_HAT_BUNDLE, ""), ("/etc/ssl/certs/README", "")]);
+        symlink(RED_HAT_BUNDLE, red_hat.path(DEBIAN_BUNDLE)).unwrap();
+        let extracted = "/etc/pki/ca-trust/extracted/pem";
+        assert_eq!(volume_of(&red_hat), Some(extracted.into()));
+
+        let suse = Sandbox::new(&[("/etc/ssl/openssl.cnf", "")]);
+        assert_eq!(volume_of(&suse), None);
+        symlink(SUSE_BUNDLE, suse.path("/etc/ssl/ca-bundle.pem")).unwrap();
+        assert_eq!(volume_of(&suse), Some("/var/lib/ca-certificates".into()));
+    }
+
+    #[test]
+    fn a_directory_with_a_private_key_is_not_mounted() {
+        let key = "-----BEGIN EC PRIVATE KEY-----\nk\n-----END EC PRIVATE KEY-----\n";
+        let node = Sandbox::new(&[(DEBIAN_BUNDLE, ""), ("/etc/ssl/private/a.pem", key)]);
+        symlink("../private/a.pem", node.path("/etc/ssl/certs/a.pem")).unwrap();
+        assert!(volume_of(&node).is_some());
+        let inside = node.path("/etc/ssl/certs/private");
+        fs::rename(node.path("/etc/ssl/private"), inside).unwrap();
+        assert_eq!(volume_of(&node), None);
+    }
+
+    #[test]
+    fn the_link_names_only_the_tls_bundle_and_replaces_an_earlier_link() {
+        let data = tempfile::tempdir().unwrap();
+        let link = data.path().join("bundle.pem");
+        for bundle in [DEBIAN_BUNDLE, RED_HAT_BUNDLE] {
+            link_mounted_bundle(Path::new(bundle), &link).unwrap();
+        }
+        let expected = Path::new("/run/darner-trust-store/tls-ca-bundle.pem");
+        assert_eq!(link.read_link().unwrap(), expected);
+    }
 
     #[test]
     fn links_stay_below_the_root_and_keys_are_left_out() {

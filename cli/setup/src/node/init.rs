@@ -16,9 +16,10 @@ use super::{DataDir, DataDirOwner, copy_authorities, list_images, owner};
 use crate::certs_dir::CertsDirArgs;
 use crate::discard::DiscardLayersArgs;
 use crate::error::NodeError;
+use crate::host::HostRoot;
 use crate::images::RuntimeImagesArgs;
 use crate::node_files::NodeFilesArgs;
-use crate::trust_store::TrustStoreArgs;
+use crate::trust_store::{TrustStoreArgs, link_mounted_bundle, link_volume};
 
 /// Prepare a node for its mirror's pod
 ///
@@ -47,6 +48,9 @@ pub struct InitPodArgs {
     /// Run trust-store
     #[arg(long)]
     trust_store: bool,
+    /// Link DIR/bundle to the directory of the node's CA bundle, which the mirror mounts at /run/darner-trust-store
+    #[arg(long, value_name = "DIR", requires = "trust_store")]
+    trust_store_links: Option<PathBuf>,
 }
 
 impl InitPodArgs {
@@ -71,8 +75,11 @@ impl InitPodArgs {
             };
             lines.push(files.run());
         }
+        let node = HostRoot::new(self.directory.root.clone());
+        let links = self.trust_store_links.as_deref();
+        let bundle = links.map(|links| link_volume(&node, links));
         // The mirror works without these files, so a failure must not keep it from starting.
-        match as_owner(owner, || self.fill_data_dir()) {
+        match as_owner(owner, || self.fill_data_dir(bundle)) {
             Ok(output) => lines.extend(output),
             Err(error) => lines.push(format!(
                 "warning: the node's images and CA certificates are not copied, because the user cannot be changed \
@@ -82,7 +89,7 @@ impl InitPodArgs {
         Ok(lines.join("\n"))
     }
 
-    fn fill_data_dir(&self) -> Vec<String> {
+    fn fill_data_dir(&self, bundle: Option<Result<&Path, String>>) -> Vec<String> {
         let images = self.choose_in.as_deref().map(|it| self.list_images_in(it));
         let authorities = self.trust_store.then(|| {
             copy_authorities(&TrustStoreArgs {
@@ -90,7 +97,23 @@ impl InitPodArgs {
                 file: self.data_dir.join("node-authorities/all.pem"),
             })
         });
-        images.into_iter().chain(authorities).collect()
+        let bundle = bundle.map(|it| match it.and_then(|it| self.follow_bundle(it)) {
+            Ok(line) => line,
+            Err(why) => format!("warning: new CA certificates need a restart of this pod: {why}"),
+        });
+        [images, authorities, bundle]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    fn follow_bundle(&self, bundle: &Path) -> Result<String, String> {
+        let link = self.data_dir.join("node-authorities/bundle.pem");
+        let name = link.display();
+        match link_mounted_bundle(bundle, &link) {
+            Ok(()) => Ok(format!("{name}: follows the node's {}", bundle.display())),
+            Err(error) => Err(format!("{name} cannot be written: {error}")),
+        }
     }
 
     fn list_images_in(&self, containerds: &Path) -> String {
