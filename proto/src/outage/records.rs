@@ -152,14 +152,14 @@ impl TagEvidence {
             ImageState::Missing => TagStep::Newest(newest),
             ImageState::Withdrawn => TagStep::Withdrawn,
         };
-        if !self.is_down()? {
+        if self.is_down == Some(false) {
             return Ok(without_other);
         }
         let earlier = self
             .earlier
             .as_ref()
             .ok_or(TagNeed::Earlier(newest.digest))?;
-        let holders_count = self.trusts_holders()?;
+        let holders_count = self.may_trust_holders();
         // The tag has outlasted the withdrawals, as its newest record shows.
         let others = self.records.iter().chain(earlier);
         let mut others =
@@ -167,7 +167,13 @@ impl TagEvidence {
         others.sort_by_key(|it| rank(it));
         for &other in others {
             if self.image(other)? == ImageState::Held {
-                return Ok(TagStep::Earlier(other));
+                // The probe comes last. At a slow registry it takes seconds, and no node holds a new image yet.
+                let is_down = self.is_down()?;
+                return Ok(if is_down {
+                    TagStep::Earlier(other)
+                } else {
+                    without_other
+                });
             }
         }
         Ok(without_other)
@@ -292,7 +298,7 @@ mod tests {
             ((WhileDown, true), &[(Seed, 9), (Own, 8)], "probe, 2"),
             ((WhileDown, false), &[(Seed, 7), (Own, 4)], "probe, 7"),
             ((WhileDown, false), &[(Seed, 8)], "probe, Withdrawn"),
-            ((Never, true), &[(Seed, 7)], "probe, 7"),
+            ((Never, true), &[(Seed, 7)], "7"),
         ] {
             assert_eq!(
                 run(cluster, records, &[]),
