@@ -42,9 +42,6 @@ pub(super) async fn forecast(
 
 fn lines(forecast: &OutageForecast) -> Vec<String> {
     let mut lines = vec![forecast.summary.clone()];
-    if !forecast.assumption.is_empty() {
-        lines.push(format!("assumed  {}", forecast.assumption));
-    }
     for image in forecast
         .items
         .iter()
@@ -69,5 +66,8 @@ fn lines(forecast: &OutageForecast) -> Vec<String> {
             .iter()
             .map(|it| format!("warning  {}", it.text)),
     );
+    if !forecast.assumption.is_empty() {
+        lines.push(format!("assumed  {}", forecast.assumption));
+    }
     lines
 }
