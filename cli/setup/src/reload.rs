@@ -39,6 +39,8 @@ impl ReloadMethod {
             Self::Reload(docker::DAEMON)
         } else if path.starts_with(containers::DIRECTORY) {
             Self::Reload("crio")
+        } else if path.starts_with(containers::SETTINGS_ROOT) {
+            Self::NotNeeded
         } else if path.starts_with("/etc/rancher/rke2") {
             Self::Restart("systemctl restart rke2-server, or rke2-agent on an agent")
         } else if path.starts_with("/etc/rancher") {
@@ -135,6 +137,23 @@ fn is_read(path: &Path, ask: impl FnOnce() -> bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_file_of_containers_image_needs_a_restart() {
+        for (file, expected) in [
+            (
+                "registries.conf.d/50-darner.conf",
+                ReloadMethod::Reload("crio"),
+            ),
+            ("registries.d/50-darner.yaml", ReloadMethod::NotNeeded),
+            ("certs.d/127.0.0.1:7420/darner.crt", ReloadMethod::NotNeeded),
+        ] {
+            assert_eq!(
+                ReloadMethod::of(&Path::new("/etc/containers").join(file)),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn read_of_a_file_is_detected() {

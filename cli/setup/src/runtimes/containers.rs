@@ -23,6 +23,8 @@ mod policy;
 mod registries;
 mod signatures;
 
+/// CRI-O keeps the registries of [`DIRECTORY`] in memory, and reads the other files here at every pull.
+pub(crate) const SETTINGS_ROOT: &str = "/etc/containers";
 pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
 const FILE: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 /// Certificates by host and port.
