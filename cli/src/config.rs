@@ -12,9 +12,10 @@ use darner_service::config::{
     self, CheckedSettings, GivenSetting, ProcessCommand, SettingFault, StartFault,
 };
 use darner_service::directory::Directory;
-use darner_service::identity::ProcessIdentity;
+use darner_service::identity::{CertificateSource, ProcessIdentity};
 use darner_service::listener::try_bind;
 use darner_service::settings::Settings;
+use darner_service::telemetry::with_causes;
 use serde_json::json;
 
 use crate::run::{self, OutputFormat, RoleArgs};
@@ -80,6 +81,7 @@ impl ConfigCommand {
             .map_or(Vec::new(), |it| warnings(command, it));
         if let (ProcessCommand::Mirror | ProcessCommand::Up, Ok(checked)) = (command, &checked) {
             warnings.extend(darner_mirror::server::start_warnings(&checked.settings));
+            warnings.extend(identity_warning(command, &checked.settings));
         }
         let printed = match (output, &checked) {
             (OutputFormat::Text, Ok(_)) => {
@@ -168,10 +170,10 @@ pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<
         ProcessCommand::Manager | ProcessCommand::Controller | ProcessCommand::Up => None,
     };
     if let Some(role) = member {
-        faults.extend(StartFault::of(
-            "identity",
-            ProcessIdentity::check(settings, role),
-        ));
+        if identity_warning(command, settings).is_none() {
+            let checked = ProcessIdentity::check(settings, role);
+            faults.extend(StartFault::of("identity", checked));
+        }
         faults.extend(StartFault::of("data_dir", Directory::check(settings, role)));
     }
     if matches!(command, ProcessCommand::Manager | ProcessCommand::Up) {
@@ -181,6 +183,16 @@ pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<
         faults.extend(darner_mirror::server::start_faults(settings));
     }
     faults
+}
+
+/// A fault of a node's identity with which it starts all the same.
+fn identity_warning(command: ProcessCommand, settings: &Settings) -> Option<String> {
+    let role = Some(settings.mirror.role).filter(|_| command == ProcessCommand::Mirror)?;
+    let error = ProcessIdentity::check(settings, role).err()?;
+    let source = CertificateSource::new(settings, role, None).ok()?;
+    let cause = with_causes(&error);
+    (!source.ends_start(&error))
+        .then(|| format!("identity: the node starts without peers: {cause}"))
 }
 
 fn check_listener(address: SocketAddr) -> Result<(), ListenError> {

@@ -3,9 +3,11 @@
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use darner_proto::id::Role;
 use darner_service::config::ProcessCommand;
+use darner_service::identity::HEALTH_PART;
 use darner_service::identity::token::JoinToken;
 use tempfile::{NamedTempFile, TempDir};
 
@@ -13,6 +15,8 @@ use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 use crate::service::{self, ServiceRole};
 use crate::up::welcome;
 use crate::{mirror, scheduler};
+
+const JOINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct JoinArgs {
@@ -65,6 +69,10 @@ pub(crate) async fn run(
         Role::Mirror | Role::Seed => mirror::start(process).await,
     };
     let when_ready = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
+        // A node whose certificate has expired is ready before it has joined again.
+        while process.health.problem_of(HEALTH_PART).is_some() {
+            tokio::time::sleep(JOINED_CHECK_INTERVAL).await;
+        }
         let text = welcome::joined(&process.settings, role, bound);
         // Standard output may be closed.
         let _ = run::show(format_args!("{text}"));

@@ -20,7 +20,9 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
 
 pub(crate) async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>> {
     add_topology_labels(&mut process.settings).await;
-    let identity = process.open_identity(process.settings.mirror.role).await?;
+    let source = process.certificate_source(process.settings.mirror.role)?;
+    let identity = source.start(&process.identity, &process.health, &process.shutdown);
+    let identity = identity.await?;
     let mut bound = Vec::new();
     if process.settings.gossip.enabled {
         let scheduler = BoundScheduler::bind_embedded(

@@ -16,7 +16,9 @@ use darner_proto::id::Role;
 use darner_service::admin::AdminListener;
 use darner_service::config::{self, CheckedSettings, Flag, Sources, StartFault};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::{IdentityMetrics, ProcessIdentity, warn_insecure};
+use darner_service::identity::{
+    CertificateSource, IdentityMetrics, ProcessIdentity, warn_insecure,
+};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::printable::{printable, printable_lines};
 use darner_service::settings::{LogSettings, Settings};
@@ -270,9 +272,15 @@ impl RoleProcess {
         Ok(Some(file))
     }
 
+    pub(crate) fn certificate_source(&self, role: Role) -> anyhow::Result<CertificateSource> {
+        let key_store = darner_service_kubernetes::cluster_key_store(&self.settings);
+        Ok(CertificateSource::new(&self.settings, role, key_store)?)
+    }
+
     /// Loads or obtains the certificate for `role`.
     pub(crate) async fn open_identity(&self, role: Role) -> anyhow::Result<ProcessIdentity> {
-        Ok(ProcessIdentity::open(&self.settings, role, &self.identity, &self.shutdown).await?)
+        let source = self.certificate_source(role)?;
+        Ok(source.wait(&self.identity, &self.shutdown).await?)
     }
 
     async fn start(
@@ -280,9 +288,6 @@ impl RoleProcess {
         start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<NamedListenAddress>>,
         admin: SocketAddr,
     ) -> anyhow::Result<Vec<NamedListenAddress>> {
-        if let Some(key) = darner_service_kubernetes::cluster_key(&self.settings).await {
-            self.settings.identity.cluster_key = Some(key);
-        }
         // The mirror tells `darner doctor` the port that was actually bound.
         self.settings.admin.listen.set_port(admin.port());
         let mut bound = start(self).await?;

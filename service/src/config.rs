@@ -24,6 +24,7 @@ mod tests;
 mod upstreams;
 mod value;
 
+pub(crate) use fault::is_temporary;
 pub use fault::{ConfigError, SettingFault, SettingOrigin, StartFault};
 pub use listeners::listeners;
 pub use settings::MAX_REQUESTS;

@@ -53,6 +53,7 @@ use orders::Orders;
 use pulls::ReportedPulls;
 use session::ManagerLinks;
 use stored_configuration::StoredConfiguration;
+pub(crate) use stored_configuration::configuration_of;
 
 /// How long a start waits for the manager, which normally answers in milliseconds.
 const FIRST_CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -100,6 +100,12 @@ impl ProcessHealth {
         degraded
     }
 
+    /// What the check with this name finds missing.
+    pub fn problem_of(&self, name: &str) -> Option<String> {
+        let checks = self.checks();
+        (checks.iter().find(|check| check.name == name)?.missing)()
+    }
+
     /// The notes, by part.
     pub fn notes(&self) -> Vec<(&'static str, String)> {
         self.run_checks(is_note)

@@ -1,15 +1,14 @@
 //! Mutual TLS between the processes of a cluster: TLS 1.3 only, a certificate on both sides, and a role
 //! and node id that are read from the certificate.
 //!
-//! An [`ProcessIdentity`] belongs to one role of a process. Its certificate comes from the manager ([`join`],
-//! then [`issued`] renews it), from files that another program renews ([`files`]), or from this process
-//! itself, signed with a key that all members share ([`cluster_key`]). It is replaced while connections
+//! A [`ProcessIdentity`] belongs to one role of a process. Its certificate has one [`source`]: the manager ([`join`],
+//! then [`issued`] renews it), files that another program renews ([`files`]), or this process
+//! itself, which signs with a key that all members share ([`cluster_key`]). It is replaced while connections
 //! stay open. The manager says which authorities are trusted and which hosts are revoked
 //! ([`ProcessIdentity::update_trust`]); with certificate files, the `ca` file names the authorities.
 //! Connections of a revoked peer are closed at once.
 //!
-//! Only `[identity] insecure` turns TLS off. With an unusable key or certificate the process keeps using the
-//! previous one, joins again, or does not start.
+//! Only `[identity] insecure` turns TLS off. An identity without a certificate opens and accepts no connection.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use std::time::Duration;
 use darner_proto::id::HostId;
 use darner_proto::timeouts;
 use darner_proto::trust::Trust;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::Notify;
@@ -45,6 +44,7 @@ mod read_ahead;
 pub mod relay;
 mod renewal;
 pub mod signer;
+mod source;
 mod stored;
 mod stream;
 #[cfg(test)]
@@ -52,17 +52,17 @@ mod tests;
 mod tls;
 pub mod token;
 
+pub use cluster_key::{ClusterKey, ClusterKeyStore};
 pub use connector::{ConnectError, Connector};
 pub use join::JoinError;
-pub(crate) use join::certificate_of;
-pub(crate) use join::is_refusal;
+pub(crate) use join::{has_joined, is_refusal};
 pub use material::{KeyMaterial, MaterialError, request};
 pub use metrics::{IdentityMetrics, PeerRefusal};
 pub use peer::{Peer, PeerRole};
+pub use source::{CertificateSource, HEALTH_PART};
 pub use stream::{PeerCaller, PeerStream, TlsSessionId};
 pub use tls::{AcceptedCallers, Protocol};
 
-use cluster_key::ClusterKey;
 use connections::{ConnectionEntry, OpenConnections};
 use read_ahead::ReadAhead;
 
@@ -79,7 +79,9 @@ pub struct ProcessIdentity {
 #[derive(Debug)]
 struct TlsIdentity {
     provider: Arc<CryptoProvider>,
-    current: RwLock<Arc<ActiveCredentials>>,
+    current: RwLock<IdentityState>,
+    /// Why the last attempt to replace a missing, invalid or refused certificate has failed, and what to do.
+    problem: Mutex<Option<String>>,
     /// The authorities come from a file; those that the manager names are ignored.
     authorities_from_file: bool,
     /// Notified when the trust changes, so that it is written to disk.
@@ -90,11 +92,17 @@ struct TlsIdentity {
     metrics: IdentityMetrics,
 }
 
-/// The key, certificate and trust in use, and the TLS configurations made from them.
+#[derive(Debug, Clone, Default)]
+struct IdentityState {
+    trust: Arc<Trust>,
+    /// `None` until the first certificate is there.
+    active: Option<Arc<ActiveCredentials>>,
+}
+
+/// The key and certificate in use, and the TLS configurations made from them.
 #[derive(Debug)]
 struct ActiveCredentials {
     material: KeyMaterial,
-    trust: Trust,
     grpc: Arc<ServerConfig>,
     joining: Arc<ServerConfig>,
     http1: Arc<ServerConfig>,
@@ -134,6 +142,13 @@ pub enum IdentityError {
     },
     #[error("the manager issued no certificate to this process")]
     Join(#[source] JoinError),
+    /// The stored certificate is not valid now, and joining again has failed.
+    #[error("the certificate of this process {validity}, and joining again has failed")]
+    OutsideValidity {
+        validity: String,
+        #[source]
+        source: Box<Self>,
+    },
     /// The authority in this process issued no certificate.
     #[error("no certificate was issued")]
     Issue(#[source] issued::IssueError),
@@ -151,29 +166,18 @@ impl ProcessIdentity {
         Self { inner: None }
     }
 
-    /// Opens the identity of `role` that `settings` describe: plain text, certificate files, a stored
-    /// certificate, or a new one for a join token. It is renewed until the process drains.
+    /// Opens the identity of `role` that `settings` describe, as [`CertificateSource::wait`] does.
     ///
     /// # Errors
-    /// No certificate can be had. While the manager is unreachable this retries.
+    /// No certificate can be had.
     pub async fn open(
         settings: &Settings,
         role: impl Into<PeerRole>,
         metrics: &IdentityMetrics,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, IdentityError> {
-        let role = role.into();
-        if settings.identity.insecure {
-            return Ok(Self::insecure(metrics));
-        }
-        if let Some(key) = &settings.identity.cluster_key {
-            let key = ClusterKey::new(key.clone(), role, settings.node.id.clone());
-            return Self::issued(Arc::new(key), metrics, shutdown).await;
-        }
-        if settings.identity.files.is_some() {
-            return files::open(settings, role, metrics, shutdown);
-        }
-        join::open(settings, role, metrics, shutdown).await
+        let source = CertificateSource::new(settings, role, None)?;
+        source.wait(metrics, shutdown).await
     }
 
     /// Checks that [`ProcessIdentity::open`] would find what it needs on this machine, without contacting the
@@ -182,39 +186,54 @@ impl ProcessIdentity {
     /// # Errors
     /// The error that [`ProcessIdentity::open`] would fail with.
     pub fn check(settings: &Settings, role: impl Into<PeerRole>) -> Result<(), IdentityError> {
-        let (identity, role) = (&settings.identity, role.into());
-        if identity.insecure || identity.has_cluster_key() {
+        if settings.identity.has_cluster_key() {
             return Ok(());
         }
-        match &identity.files {
-            Some(files) => {
-                let metrics = IdentityMetrics::default();
-                files::load(files, role, &settings.node.id, &metrics).map(drop)
-            }
-            None => join::check(settings, role),
-        }
+        CertificateSource::new(settings, role, None)?.check()
     }
 
-    fn new(
-        material: KeyMaterial,
-        trust: Trust,
-        authorities_from_file: bool,
-        metrics: &IdentityMetrics,
-    ) -> Result<Self, MaterialError> {
-        let provider = Arc::new(tls::provider());
-        let current = ActiveCredentials::new(material, trust, &provider)?;
-        metrics.holds(&current.material.peer);
-        Ok(Self {
+    fn without_certificate(authorities_from_file: bool, metrics: &IdentityMetrics) -> Self {
+        Self {
             inner: Some(Arc::new(TlsIdentity {
-                provider,
-                current: RwLock::new(Arc::new(current)),
+                provider: Arc::new(tls::provider()),
+                current: RwLock::default(),
+                problem: Mutex::default(),
                 authorities_from_file,
                 changed: Notify::new(),
                 certificate_refused: Notify::new(),
                 connections: OpenConnections::default(),
                 metrics: metrics.clone(),
             })),
-        })
+        }
+    }
+
+    /// Switches to this certificate and these authorities. Revocations stay in force.
+    fn install(&self, material: KeyMaterial, trust: Trust) -> Result<(), MaterialError> {
+        let Some(inner) = &self.inner else {
+            return Ok(());
+        };
+        inner.replace(Some(material), |held| Trust {
+            revoked: held.revoked.clone(),
+            ..trust
+        })?;
+        self.set_problem(None);
+        Ok(())
+    }
+
+    /// Why this process has no certificate that its cluster accepts, and what to do about it.
+    pub fn problem(&self) -> Option<String> {
+        self.inner.as_ref()?.problem.lock().clone()
+    }
+
+    fn set_problem(&self, problem: Option<String>) {
+        if let Some(inner) = &self.inner {
+            *inner.problem.lock() = problem;
+        }
+    }
+
+    /// What the certificate in use says.
+    fn own(&self) -> Option<Peer> {
+        Some(self.inner.as_ref()?.active()?.material.peer.clone())
     }
 
     /// Whether connections are encrypted and callers authenticated.
@@ -224,8 +243,8 @@ impl ProcessIdentity {
 
     /// Whether the certificate is within its validity period.
     fn is_within_validity(&self) -> bool {
-        let held = self.inner.as_ref().map(|inner| inner.current());
-        held.is_none_or(|held| held.material.peer.is_within_validity(now_seconds()))
+        self.own()
+            .is_some_and(|held| held.is_within_validity(now_seconds()))
     }
 
     /// The scheme of URLs between processes: `https` or `http`.
@@ -237,16 +256,19 @@ impl ProcessIdentity {
     /// no longer allow.
     pub fn update_trust(&self, trust: &Trust) {
         let Some(inner) = &self.inner else { return };
-        let current = inner.current();
-        let mut wanted = trust.clone();
-        if inner.authorities_from_file || wanted.authorities.is_empty() {
-            wanted.authorities.clone_from(&current.trust.authorities);
-        }
-        if wanted == current.trust {
+        let keeps_authorities = inner.authorities_from_file || trust.authorities.is_empty();
+        let wanted = |held: &Trust| Trust {
+            authorities: if keeps_authorities { held } else { trust }
+                .authorities
+                .clone(),
+            revoked: trust.revoked.clone(),
+        };
+        let held = inner.trust();
+        if wanted(&held) == *held {
             return;
         }
-        let authorities = wanted.authorities.len();
-        match inner.replace(current.material.clone(), wanted) {
+        let authorities = wanted(&held).authorities.len();
+        match inner.replace(None, wanted) {
             Ok(ended) => {
                 let revoked = trust.revoked.len();
                 tracing::info!(
@@ -312,10 +334,10 @@ impl ProcessIdentity {
 impl ActiveCredentials {
     fn new(
         material: KeyMaterial,
-        trust: Trust,
+        trust: &Trust,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, MaterialError> {
-        let roots = Arc::new(material::roots(&trust)?);
+        let roots = Arc::new(material::roots(trust)?);
         material.check(&roots, provider)?;
         let key = &material.certified;
         let server = |protocol, callers| tls::server(key, &roots, protocol, callers, provider);
@@ -329,30 +351,46 @@ impl ActiveCredentials {
             client_grpc: client(Protocol::Grpc)?,
             client_http1: client(Protocol::Http1)?,
             material,
-            trust,
         })
     }
 }
 
 impl TlsIdentity {
-    fn current(&self) -> Arc<ActiveCredentials> {
-        self.current.read().clone()
+    fn active(&self) -> Option<Arc<ActiveCredentials>> {
+        self.current.read().active.clone()
     }
 
-    /// Switches to another certificate or trust; on an error the previous ones stay in use. Returns how
+    fn trust(&self) -> Arc<Trust> {
+        self.current.read().trust.clone()
+    }
+
+    /// Switches to another trust, and to `material` if there is any. On an error the previous ones stay in use. Returns how
     /// many connections were closed.
-    fn replace(&self, material: KeyMaterial, trust: Trust) -> Result<usize, MaterialError> {
-        let current = Arc::new(ActiveCredentials::new(material, trust, &self.provider)?);
-        self.metrics.holds(&current.material.peer);
-        *self.current.write() = current;
-        self.changed.notify_one();
+    fn replace(
+        &self,
+        material: Option<KeyMaterial>,
+        trust: impl FnOnce(&Trust) -> Trust,
+    ) -> Result<usize, MaterialError> {
+        let mut current = self.current.write();
+        let trust = Arc::new(trust(&current.trust));
+        let material = material.or_else(|| Some(current.active.as_ref()?.material.clone()));
+        let active = material.map(|it| ActiveCredentials::new(it, &trust, &self.provider));
+        let active = active.transpose()?.map(Arc::new);
+        if let Some(active) = &active {
+            self.metrics.holds(&active.material.peer);
+        }
+        // The first authorities are from the disk, or have just been written.
+        if current.active.is_some() {
+            self.changed.notify_one();
+        }
+        *current = IdentityState { trust, active };
+        drop(current);
         Ok(self.sweep())
     }
 
     fn sweep(&self) -> usize {
-        let current = self.current();
         self.connections
-            .close_untrusted(&current.trust, now_seconds())
+            .close_untrusted(&self.trust(), now_seconds())
     }
 
     async fn accept(
@@ -362,7 +400,7 @@ impl TlsIdentity {
         callers: AcceptedCallers,
         roles: &[PeerRole],
     ) -> Result<PeerStream, PeerRefusal> {
-        let current = self.current();
+        let current = self.active().ok_or(PeerRefusal::Handshake)?;
         let config = match (protocol, callers) {
             (Protocol::Grpc, AcceptedCallers::Known) => &current.grpc,
             (Protocol::Grpc, AcceptedCallers::Joining) => &current.joining,
@@ -411,7 +449,7 @@ impl TlsIdentity {
         let entry = self.connections.add(&peer);
         // Checked after adding it: a revocation that arrives in between is seen either here or by
         // `close_untrusted`.
-        if connections::is_trusted(&peer, &self.current().trust, now_seconds()) {
+        if connections::is_trusted(&peer, &self.trust(), now_seconds()) {
             Ok((peer, entry))
         } else {
             Err(PeerRefusal::Revoked)

@@ -1,14 +1,17 @@
 //! `darner status`.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, RunningVersion, Severity};
 use darner_api::pulls::totals::{BypassList, Savings, TrafficSums};
 use darner_api::pulls::views::{count_text, size_text};
+use darner_mirror::frontends::diagnosis::{DESCRIPTION_PATH, MirrorDescription};
 use darner_proto::imports::{COPIES_PATH, CountedImports};
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::ClusterFlags;
 use super::cells::{self, printable};
@@ -26,6 +29,8 @@ use super::with_json::WithJson;
 use crate::run::say;
 
 pub(super) const UNHEALTHY: u8 = 3;
+/// For the mirror on this host, which may be frozen.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
 struct ClusterStatus {
@@ -105,7 +110,14 @@ impl StatusArgs {
     pub(super) async fn run(self, flags: ClusterFlags) -> Result<ExitCode, ClientError> {
         let output = flags.output;
         match ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await {
-            Ok(ImportRegister::Manager(client)) => of_cluster(&ApiSession { client, output }).await,
+            Ok(ImportRegister::Manager(client)) => {
+                let api = ApiSession { client, output };
+                let (status, problem) = tokio::join!(of_cluster(&api), self.identity_problem());
+                if let Some(problem) = problem {
+                    say(format_args!("note: {problem}"));
+                }
+                status
+            }
             Ok(ImportRegister::Mirror(mirror)) => {
                 let status = of_mirror(&mirror).await?;
                 print_mirror(&status, &output);
@@ -119,6 +131,21 @@ impl StatusArgs {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// The manager takes a mirror without a valid certificate for a node that is down. Only the mirror can tell the cause.
+    async fn identity_problem(&self) -> Option<String> {
+        let mirror = self.mirror.client().ok()?;
+        let described = timeout(LOCAL_TIMEOUT, mirror.get(DESCRIPTION_PATH)).await;
+        let MirrorDescription {
+            settings,
+            identity_problem,
+            ..
+        } = described.ok()?.ok()?;
+        Some(printable(&format!(
+            "the mirror of {} serves its node, but has no peers: {}",
+            settings.node, identity_problem?
+        )))
     }
 
     /// Scripts must not take one mirror's health for the cluster's: JSON has it in another field, and `-q` prints nothing.

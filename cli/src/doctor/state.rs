@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use darner_mirror::frontends::diagnosis::HostSettings;
+use darner_service::identity::HEALTH_PART;
 use darner_setup::Finding;
 use serde::Deserialize;
 
@@ -10,6 +11,8 @@ use crate::pull::connection::read_json;
 use crate::pull::{MirrorConnection, PullError};
 use crate::setup::test_pull::MirrorProbeError;
 use crate::up::reachable;
+
+const CLUSTER_PARTS: [&str; 4] = ["membership", "schedulers", "gossip", "peers"];
 
 /// The admin listener's `/readyz` response, by component.
 #[derive(Debug, Default, Deserialize)]
@@ -41,7 +44,12 @@ pub(crate) async fn fetch_readyz(admin: &str) -> Result<ReadyzResponse, PullErro
     read_json(path, admin.send(path, admin.local(path)).await?).await
 }
 
-fn findings(state: ReadyzResponse) -> Vec<Finding> {
+fn findings(mut state: ReadyzResponse) -> Vec<Finding> {
+    // Without a certificate every connection fails, and the advice for those would mislead.
+    if state.degraded.contains_key(HEALTH_PART) {
+        let is_consequence = |part: &str| CLUSTER_PARTS.contains(&part);
+        state.degraded.retain(|part, _| !is_consequence(part));
+    }
     let waiting = state.waiting_for.into_iter();
     let waiting = waiting.map(|(part, why)| Finding::failure("state", part, why));
     let degraded = state.degraded.into_iter();
@@ -71,7 +79,7 @@ fn missing(part: &str, why: String) -> Finding {
             "open these ports in firewalls and network policies, or correct those nodes' [pieces] \
              advertise; meanwhile upstream is asked more",
         ),
-        "store" | "pieces_port" => Finding::failure("state", part, why),
+        "store" | "pieces_port" | HEALTH_PART => Finding::failure("state", part, why),
         "membership" => Finding::warning("state", part, why).fix(
             "start the manager, allow this node to reach it, or correct [manager] address; its last \
              settings stay in effect",

@@ -12,3 +12,4 @@ mod private_nodes;
 mod private_outage;
 mod private_strangers;
 mod tenants;
+mod without_certificate;

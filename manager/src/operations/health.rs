@@ -256,7 +256,7 @@ fn member_problems(facts: &HealthFacts, pending: Option<&[PendingMirror]>) -> Ve
         };
         let what = format!("{} {verb} {state}", format_members(&nodes));
         let first = remedy(
-            "start the node again",
+            "start the node again, or run darner doctor on it",
             "check its pod and Node with kubectl",
         );
         let next = format!("{first}, or if it has left for good: darner nodes rm {id}");

@@ -24,6 +24,8 @@ use darner_proto::name::Repository;
 use darner_proto::oci::ImageName;
 use darner_service::clock::system_time;
 use darner_service::config::{ProcessCommand, listeners};
+use darner_service::health::ProcessHealth;
+use darner_service::identity::HEALTH_PART;
 use darner_service::settings::Settings;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -47,6 +49,9 @@ pub struct MirrorDescription {
     pub runtime_idle_seconds: Option<u64>,
     /// The address of its relay. Mirrors up to 0.2.0 leave it out, and lack [`RELAY_CHECK_PATH`].
     pub relay: Option<String>,
+    /// Why the mirror has no certificate that its cluster accepts, and what to do about it.
+    #[serde(default)]
+    pub identity_problem: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -113,6 +118,7 @@ pub(crate) struct DiagnosisFront {
     upstreams: Upstreams,
     relay: Option<RelayClient>,
     runtime_requests: RuntimeRequests,
+    health: ProcessHealth,
     token: OperatorToken,
     checks: Semaphore,
 }
@@ -123,6 +129,7 @@ impl DiagnosisFront {
         upstreams: &Upstreams,
         relay: Option<RelayClient>,
         runtime_requests: RuntimeRequests,
+        health: ProcessHealth,
         token: OperatorToken,
     ) -> Self {
         Self {
@@ -130,6 +137,7 @@ impl DiagnosisFront {
             upstreams: upstreams.clone(),
             relay,
             runtime_requests,
+            health,
             token,
             checks: Semaphore::new(MAX_CONCURRENT_CHECKS),
         }
@@ -158,6 +166,7 @@ async fn describe(State(front): State<Arc<DiagnosisFront>>) -> Json<MirrorDescri
                 .as_secs()
         }),
         relay: front.relay.as_ref().map(|it| it.address().to_owned()),
+        identity_problem: front.health.problem_of(HEALTH_PART),
     };
     Json(description)
 }

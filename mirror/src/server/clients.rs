@@ -151,6 +151,7 @@ fn operator_routes(
         &node.downloads.parts().upstreams,
         node.relay.clone(),
         registry.runtime_requests.clone(),
+        node.health.clone(),
         token,
     );
     let records = RecordsFront::new(settings, token, node.pulls.clone(), node.scanner.clone());

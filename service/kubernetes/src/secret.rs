@@ -2,12 +2,14 @@
 //! not generate any, and a new installation changes none.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
 
+use darner_service::identity::ClusterKeyStore;
 use darner_service::identity::token::hex;
 use darner_service::secret::{Secret, is_key};
 use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
 use http::StatusCode;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret as SecretObject;
@@ -21,8 +23,6 @@ const MAX_ATTEMPTS: usize = 5;
 const PERMISSION: &str = "get, create and patch secrets";
 /// The key in the Secret with the cluster key.
 const CLUSTER_KEY: &str = "cluster.key";
-/// Pause between attempts to read the cluster key.
-const RETRY: Duration = Duration::from_secs(2);
 
 /// A Secret that this process reads and completes.
 #[derive(Debug, Clone)]
@@ -137,26 +137,16 @@ impl KubernetesSecret {
     }
 }
 
-/// Reads the key in the Secret of `[identity] cluster_key_secret`, which is created if it is missing.
-/// Retries until the Kubernetes API responds.
-pub async fn cluster_key(settings: &Settings) -> Option<Secret> {
+/// The Secret of `[identity] cluster_key_secret`, which is created if it is missing.
+pub fn cluster_key_store(settings: &Settings) -> Option<Arc<dyn ClusterKeyStore>> {
     let name = settings.identity.cluster_key_secret.as_ref()?;
-    let secret = KubernetesSecret::new(KubernetesApi::of(&settings.gossip), name);
-    let mut last_error = String::new();
-    loop {
-        let error = match key_in(&secret).await {
-            Ok(key) => return Some(key),
-            Err(error) => with_causes(&error).to_string(),
-        };
-        if error != last_error {
-            tracing::error!(
-                secret = name,
-                error,
-                "the cluster key cannot be read; retrying"
-            );
-            last_error = error;
-        }
-        tokio::time::sleep(RETRY).await;
+    let api = KubernetesApi::of(&settings.gossip);
+    Some(Arc::new(KubernetesSecret::new(api, name)))
+}
+
+impl ClusterKeyStore for KubernetesSecret {
+    fn read(&self) -> BoxFuture<'_, Result<Secret, String>> {
+        Box::pin(async { key_in(self).await.map_err(|error| with_causes(&error)) })
     }
 }
 

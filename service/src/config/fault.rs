@@ -63,7 +63,7 @@ impl StartFault {
 
 /// Whether `error` comes from the validity period of a certificate, which a renewal or a set clock
 /// ends, or from an address that this host does not have yet.
-fn is_temporary(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_temporary(error: &(dyn Error + 'static)) -> bool {
     let is_validity = match error.downcast_ref() {
         Some(rustls::Error::InvalidCertificate(why)) => matches!(
             why,

@@ -8,7 +8,7 @@ use darner_proto::outage::scope::MAX_PATTERNS;
 use super::ProcessCommand;
 use super::read::SettingsReader;
 use super::upstreams::authorities_in;
-use crate::identity::certificate_of;
+use crate::identity::has_joined;
 use crate::identity::token::JoinToken;
 use crate::secret::Secret;
 use crate::settings::{IdentitySettings, Settings};
@@ -238,11 +238,9 @@ fn has_an_identity(command: ProcessCommand, settings: &Settings, reader: &Settin
     }
 }
 
-/// A member without a certificate needs a join token.
+/// A member that has never joined needs a join token.
 fn can_join(member: Role, settings: &Settings, reader: &SettingsReader) {
-    // If the directory cannot be read by this user, assume that there is one.
-    let has_certificate = certificate_of(member, &settings.data_dir).try_exists();
-    if has_certificate.unwrap_or(true) || reader.is_bad(TOKEN) {
+    if has_joined(member, &settings.data_dir) || reader.is_bad(TOKEN) {
         return;
     }
     let token = match &settings.identity.token_file {

@@ -75,6 +75,11 @@ struct HostRecord {
     upload_slots: u32,
 }
 
+/// The file with the last configuration of a member.
+pub(crate) fn configuration_of(role: Role, data_dir: &Path) -> PathBuf {
+    data_dir.join(format!("membership-{role}.json"))
+}
+
 impl StoredConfiguration {
     /// Opens the file of `role` in `data_dir`, and reads its configuration if it is from `manager`.
     pub(super) fn open(
@@ -83,7 +88,7 @@ impl StoredConfiguration {
         manager: &str,
     ) -> Result<(Self, Configuration), DirectoryError> {
         let mut stored = Self {
-            path: data_dir.join(format!("membership-{role}.json")),
+            path: configuration_of(role, data_dir),
             manager: manager.to_owned(),
             lacks_logins: false,
         };

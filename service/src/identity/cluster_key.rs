@@ -5,17 +5,21 @@
 //! cannot be revoked: the key has to be replaced on all hosts at once.
 //! A member can also issue itself a seed's certificate, and so decide what tags mean.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::hkdf;
 use bytes::Bytes;
 use darner_proto::id::HostId;
+use futures_util::future::BoxFuture;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType, SerialNumber,
     SubjectPublicKeyInfo,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use tokio::sync::OnceCell;
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 
 use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
@@ -38,18 +42,22 @@ const PKCS8: [u8; 16] = [
 
 /// Issues the certificates of this process.
 #[derive(Debug)]
-pub(super) struct ClusterKey {
+pub struct ClusterKey {
     key: Secret,
     role: PeerRole,
     id: HostId,
 }
 
 impl ClusterKey {
-    pub(super) fn new(key: Secret, role: PeerRole, id: HostId) -> Self {
+    pub fn new(key: Secret, role: PeerRole, id: HostId) -> Self {
         Self { key, role, id }
     }
 
-    fn certificate(&self, request: &[u8]) -> Result<IssuedChain, rcgen::Error> {
+    /// A certificate for the key in `request`, as of `now` in seconds since 1970.
+    ///
+    /// # Errors
+    /// The request is not valid.
+    pub fn certificate(&self, request: &[u8], now: u64) -> Result<IssuedChain, rcgen::Error> {
         let unusable = |_| rcgen::Error::CouldNotParseCertificationRequest;
         let (_, request) = X509CertificationRequest::from_der(request).map_err(unusable)?;
         let public = request.certification_request_info.subject_pki.raw;
@@ -59,7 +67,7 @@ impl ClusterKey {
         let shared = written.to_ascii_lowercase();
         let authority = authority_of(&shared)?;
         let certificate = self
-            .node_certificate(&public, now_seconds())?
+            .node_certificate(&public, now)?
             .signed_by(&public, &authority)?;
         let mut issued = IssuedChain {
             chain: vec![Bytes::copy_from_slice(certificate.der())],
@@ -123,9 +131,39 @@ impl ClusterKey {
 impl Issuer for ClusterKey {
     fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
         Box::pin(async move {
-            self.certificate(&request).map_err(|error| IssueError {
-                message: format!("cannot create a certificate with the cluster key: {error}"),
-            })
+            self.certificate(&request, now_seconds())
+                .map_err(|error| IssueError {
+                    message: format!("cannot create a certificate with the cluster key: {error}"),
+                })
+        })
+    }
+}
+
+/// A service that keeps the cluster key, such as the Kubernetes API.
+pub trait ClusterKeyStore: fmt::Debug + Send + Sync {
+    /// The key, or why it cannot be read now.
+    fn read(&self) -> BoxFuture<'_, Result<Secret, String>>;
+}
+
+/// Reads the cluster key when it issues the first certificate.
+#[derive(Debug)]
+pub(super) struct StoredClusterKey {
+    pub(super) store: Arc<dyn ClusterKeyStore>,
+    pub(super) role: PeerRole,
+    pub(super) id: HostId,
+    pub(super) key: OnceCell<ClusterKey>,
+}
+
+impl Issuer for StoredClusterKey {
+    fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
+        Box::pin(async move {
+            let read = async || match self.store.read().await {
+                Ok(key) => Ok(ClusterKey::new(key, self.role, self.id.clone())),
+                Err(why) => Err(IssueError {
+                    message: format!("the cluster key cannot be read: {why}"),
+                }),
+            };
+            self.key.get_or_try_init(read).await?.issue(request).await
         })
     }
 }
@@ -182,8 +220,6 @@ fn named(name: &str) -> DistinguishedName {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use darner_proto::id::Role;
 
     use super::super::{

@@ -42,6 +42,8 @@ pub enum ConnectError {
     /// The address has no host or port.
     #[error("the address is not a URL of a host and port")]
     Address,
+    #[error("this process has no certificate")]
+    NoCertificate,
     #[error("no connection")]
     Tcp(#[source] io::Error),
     /// The peer does not speak TLS, or its certificate is expired or of another cluster.
@@ -130,6 +132,9 @@ impl Connector {
     async fn connect(&self, authority: &Authority) -> Result<PeerStream, ConnectError> {
         let host = authority.host().trim_matches(['[', ']']);
         let port = authority.port_u16().ok_or(ConnectError::Address)?;
+        let inner = self.identity.inner.as_ref();
+        let secured = inner.map(|it| Ok((it, it.active().ok_or(ConnectError::NoCertificate)?)));
+        let secured = secured.transpose()?;
         let tcp = tcp::connect(host, port, self.connect_timeout).await;
         let tcp = tcp.map_err(|error| match error.kind() {
             io::ErrorKind::TimedOut => ConnectError::Timeout,
@@ -141,10 +146,9 @@ impl Connector {
         if let Err(error) = tcp.set_nodelay(true) {
             tracing::debug!(%error, "small messages may be late on a connection");
         }
-        let Some(inner) = &self.identity.inner else {
+        let Some((inner, current)) = secured else {
             return Ok(PeerStream::Plain(tcp));
         };
-        let current = inner.current();
         let config = match self.protocol {
             Protocol::Grpc => &current.client_grpc,
             Protocol::Http1 => &current.client_http1,

@@ -9,44 +9,44 @@ use darner_proto::id::HostId;
 use darner_proto::trust::Trust;
 
 use super::material::{self, KeyMaterial, MaterialError};
-use super::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity, check_owner, tls};
-use crate::settings::{IdentityFiles, Settings};
+use super::{IdentityError, PeerRole, ProcessIdentity, check_owner, tls};
+use crate::clock::now_seconds;
+use crate::settings::IdentityFiles;
 use crate::shutdown::ProcessShutdown;
 use crate::telemetry::with_causes;
 
 /// How often the files are read. They are replaced hours or days before the old certificate expires.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
+pub(super) const REMEDY: &str = "renew the files of [identity] certificate, key and ca";
+
 /// The text of certificate, key and authorities.
 pub(super) type FileTexts = [String; 3];
 
+/// Gives `identity` the certificate of the files, and follows them from then on.
 pub(super) fn open(
-    settings: &Settings,
-    role: PeerRole,
-    metrics: &IdentityMetrics,
+    files: &IdentityFiles,
+    (role, id): (PeerRole, &HostId),
+    identity: &ProcessIdentity,
     shutdown: &ProcessShutdown,
-) -> Result<ProcessIdentity, IdentityError> {
-    let Some(files) = settings.identity.files.clone() else {
-        return Err(IdentityError::None);
-    };
-    let (identity, held) = load(&files, role, &settings.node.id, metrics)?;
-    let (following, task_shutdown) = (identity.clone(), shutdown.clone());
+) -> Result<(), IdentityError> {
+    let held = load(files, (role, id), identity)?;
+    let (files, following, task_shutdown) = (files.clone(), identity.clone(), shutdown.clone());
     shutdown.spawn(async move {
         tokio::select! {
             () = following.reload_on_change(files, held) => {}
             () = following.close_untrusted(&task_shutdown) => {}
         }
     });
-    Ok(identity)
+    Ok(())
 }
 
-/// Reads the files, and returns their text to compare later ones with.
+/// Gives `identity` the certificate of the files, and returns their text to compare later ones with.
 pub(super) fn load(
     files: &IdentityFiles,
-    role: PeerRole,
-    id: &HostId,
-    metrics: &IdentityMetrics,
-) -> Result<(ProcessIdentity, FileTexts), IdentityError> {
+    (role, id): (PeerRole, &HostId),
+    identity: &ProcessIdentity,
+) -> Result<FileTexts, IdentityError> {
     let unusable = |source| IdentityError::Material {
         origin: "[identity] certificate, key and ca".to_owned(),
         source,
@@ -54,8 +54,8 @@ pub(super) fn load(
     let held = read(files).map_err(unusable)?;
     let (material, trust) = parse(&held).map_err(unusable)?;
     check_owner(&files.certificate, &material.peer, role, id)?;
-    let identity = ProcessIdentity::new(material, trust, true, metrics).map_err(unusable)?;
-    Ok((identity, held))
+    identity.install(material, trust).map_err(unusable)?;
+    Ok(held)
 }
 
 impl ProcessIdentity {
@@ -64,6 +64,10 @@ impl ProcessIdentity {
         let mut last_error = String::new();
         loop {
             crate::beat::sleep_within(READ_INTERVAL).await;
+            let fault = self.own().and_then(|it| it.validity_fault(now_seconds()));
+            self.set_problem(
+                fault.map(|fault| format!("the certificate of this process {fault}; {REMEDY}")),
+            );
             let read = files.clone();
             let found = match tokio::task::spawn_blocking(move || self::read(&read)).await {
                 Ok(found) => found,
@@ -90,20 +94,17 @@ impl ProcessIdentity {
     }
 
     fn use_files(&self, found: &FileTexts) -> Result<(), MaterialError> {
-        let Some(inner) = &self.inner else {
+        let (Some(inner), Some(held)) = (&self.inner, self.own()) else {
             return Ok(());
         };
-        let (material, mut trust) = parse(found)?;
-        let current = inner.current();
-        let held = &current.material.peer;
+        let (material, trust) = parse(found)?;
         if (&material.peer.id, material.peer.role) != (&held.id, held.role) {
             return Err(MaterialError::Part {
                 what: "certificate",
                 why: format!("belongs to {} {}", material.peer.role, material.peer.id),
             });
         }
-        trust.revoked = current.trust.revoked.clone();
-        inner.replace(material, trust)?;
+        self.install(material, trust)?;
         inner.metrics.renewed(held.role);
         tracing::info!(role = %held.role, id = %held.id, "certificate files reloaded");
         Ok(())

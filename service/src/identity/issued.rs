@@ -76,16 +76,27 @@ impl ProcessIdentity {
         metrics: &IdentityMetrics,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, IdentityError> {
+        let identity = Self::without_certificate(false, metrics);
+        identity.take_from(issuer, shutdown).await?;
+        Ok(identity)
+    }
+
+    /// Gets the first certificate from `issuer`, and renews it from then on.
+    pub(super) async fn take_from(
+        &self,
+        issuer: Arc<dyn Issuer>,
+        shutdown: &ProcessShutdown,
+    ) -> Result<(), IdentityError> {
         let obtained = obtain(issuer.as_ref())
             .await
             .map_err(IdentityError::Issue)?;
-        let identity = Self::new(obtained.material, obtained.trust, false, metrics);
-        let identity = identity.map_err(|source| IdentityError::Material {
-            origin: "this process".to_owned(),
-            source,
-        })?;
-        identity.maintain(issuer, None, shutdown);
-        Ok(identity)
+        self.install(obtained.material, obtained.trust)
+            .map_err(|source| IdentityError::Material {
+                origin: "this process".to_owned(),
+                source,
+            })?;
+        self.maintain(issuer, None, shutdown);
+        Ok(())
     }
 
     /// Renews the certificate, writes it and the authorities to `files`, and closes untrusted
@@ -110,8 +121,7 @@ impl ProcessIdentity {
     async fn renew(&self, issuer: &dyn Issuer, files: Option<&IdentityPaths>) {
         let Some(inner) = &self.inner else { return };
         let (mut last_error, mut renewed) = (String::new(), None);
-        loop {
-            let held = inner.current().material.peer.clone();
+        while let Some(held) = self.own() {
             let is_refused = tokio::select! {
                 () = renewal::due(&held, now_seconds) => false,
                 () = inner.certificate_refused.notified() => true,
@@ -136,6 +146,12 @@ impl ProcessIdentity {
                     renewed = Some(Instant::now());
                 }
                 Err(error) => {
+                    self.set_problem(match held.validity_fault(now_seconds()) {
+                        Some(fault) => {
+                            Some(format!("the certificate of this process {fault}: {error}"))
+                        }
+                        None => is_refused.then(|| error.clone()),
+                    });
                     if error != last_error {
                         let until = humantime::format_rfc3339_seconds(held.expiry());
                         tracing::warn!(role = %held.role, error, %until, "the certificate could not be renewed; retrying");
@@ -153,16 +169,11 @@ impl ProcessIdentity {
         held: &Peer,
         files: Option<&IdentityPaths>,
     ) -> Result<(), String> {
-        let Some(inner) = &self.inner else {
-            return Ok(());
-        };
         let peer = &obtained.material.peer;
         if (&peer.id, peer.role) != (&held.id, held.role) {
             return Err(format!("it belongs to {} {}", peer.role, peer.id));
         }
-        let mut trust = inner.current().trust.clone();
-        trust.authorities = obtained.trust.authorities;
-        let taken = inner.replace(obtained.material, trust);
+        let taken = self.install(obtained.material, obtained.trust);
         taken.map_err(|error| crate::telemetry::with_causes(&error).to_string())?;
         match files {
             Some(files) => write(files.own.clone(), obtained.pem).await,
@@ -176,7 +187,7 @@ impl ProcessIdentity {
         loop {
             inner.changed.notified().await;
             let Some(files) = files else { continue };
-            let pem = pem_of(&inner.current().trust.authorities);
+            let pem = pem_of(&inner.trust().authorities);
             if let Err(error) = write(files.authorities.clone(), pem).await {
                 let path = files.authorities.display();
                 tracing::warn!(%path, error, "the trusted CA certificates could not be written");
@@ -226,7 +237,7 @@ fn unusable(error: &MaterialError) -> IssueError {
 }
 
 /// Certificates as PEM (RFC 7468).
-pub(super) fn pem_of(certificates: &[Bytes]) -> String {
+pub fn pem_of(certificates: &[Bytes]) -> String {
     let pem = |der: &Bytes| {
         let block = base64(der);
         format!("-----BEGIN CERTIFICATE-----\n{block}-----END CERTIFICATE-----\n")

@@ -25,7 +25,7 @@ use futures_util::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -37,20 +37,15 @@ use super::material::{self, KeyMaterial, MaterialError};
 use super::peer::{Peer, PeerRole};
 use super::stored::StoredCertificate;
 use super::token::{self, JoinToken, TokenFileError};
-use super::{
-    ConnectError, IdentityError, IdentityMetrics, ProcessIdentity, Protocol, files, session_name,
-    tls,
-};
-use crate::backoff::Pauses;
+use super::{ConnectError, IdentityError, ProcessIdentity, Protocol, files, session_name, tls};
 use crate::clock::now_seconds;
+use crate::directory::configuration_of;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 use crate::tcp;
 use crate::telemetry::with_causes;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between attempts, while the manager is unreachable.
-const RETRY: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(5));
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -83,61 +78,142 @@ pub enum JoinError {
     Write { path: PathBuf, why: String },
 }
 
-pub(super) fn open<'a>(
-    settings: &'a Settings,
-    role: PeerRole,
-    metrics: &'a IdentityMetrics,
-    shutdown: &'a ProcessShutdown,
-) -> BoxFuture<'a, Result<ProcessIdentity, IdentityError>> {
-    Box::pin(async move {
-        let (member, manager, files) = join_settings(settings, role)?;
-        let (material, trust) = first_certificate(settings, member, manager, &files).await?;
-        let identity = ProcessIdentity::new(material, trust, false, metrics);
-        let identity = identity.map_err(|source| unusable(&files, source))?;
-        let endpoint = Endpoint::from_shared(manager.clone())
-            .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?;
-        let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
-        let renewing = ManagerIssuer {
-            channel: endpoint.connect_with_connector_lazy(connector),
-            identity: identity.clone(),
-            settings: settings.clone(),
-            role: member,
-            manager: manager.clone(),
-        };
-        identity.maintain(Arc::new(renewing), Some(files), shutdown);
-        Ok(identity)
-    })
+/// The manager as the source of a member's first certificate.
+#[derive(Debug)]
+pub(super) struct ManagerSource {
+    settings: Settings,
+    role: Role,
+    manager: String,
+    endpoint: Endpoint,
+    files: IdentityPaths,
+    /// One key for all attempts, so that a lost response does not use up the token.
+    request: (rcgen::KeyPair, Vec<u8>),
 }
 
-/// Checks that this process has a stored certificate, or a token to join with.
-pub(super) fn check(settings: &Settings, role: PeerRole) -> Result<(), IdentityError> {
-    let (member, manager, files) = join_settings(settings, role)?;
-    let stored = StoredCertificate::read(&files, role, &settings.node.id)?;
-    match (stored, ClusterJoin::new(settings, member, manager)) {
-        (StoredCertificate::Usable(..), _) | (_, Ok(_)) => Ok(()),
-        (StoredCertificate::OutsideValidity(held), _) if held.not_before > now_seconds() => Ok(()),
-        (StoredCertificate::Damaged { error, .. }, _) => Err(unusable(&files, error)),
-        (_, Err(error)) => Err(error),
+impl ManagerSource {
+    pub(super) fn new(settings: &Settings, role: PeerRole) -> Result<Self, IdentityError> {
+        let (Some(manager), PeerRole::Member(role)) = (&settings.manager.address, role) else {
+            return Err(IdentityError::None);
+        };
+        let files = IdentityPaths {
+            own: certificate_of(role, &settings.data_dir),
+            authorities: settings.data_dir.join(format!("authorities-{role}.pem")),
+        };
+        Ok(Self {
+            endpoint: Endpoint::from_shared(manager.clone())
+                .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?,
+            request: material::request().map_err(|error| unusable(&files, error))?,
+            settings: settings.clone(),
+            manager: manager.clone(),
+            role,
+            files,
+        })
+    }
+
+    pub(super) fn has_joined(&self) -> bool {
+        has_joined(self.role, &self.settings.data_dir)
+    }
+
+    /// What an operator does if joining fails.
+    pub(super) fn remedy(&self) -> String {
+        token_remedy(self.role)
+    }
+
+    /// Checks that this process has a stored certificate, or a token to join with.
+    pub(super) fn check(&self) -> Result<(), IdentityError> {
+        match (self.stored()?, self.joining()) {
+            (StoredCertificate::Usable(..), _) | (_, Ok(_)) => Ok(()),
+            (StoredCertificate::OutsideValidity(held), _) if held.not_before > now_seconds() => {
+                Ok(())
+            }
+            (StoredCertificate::Damaged { error, .. }, _) => Err(unusable(&self.files, error)),
+            (_, Err(error)) => Err(error),
+        }
+    }
+
+    /// Gives `identity` the stored certificate if that is usable, or else joins once. It is renewed from then on.
+    pub(super) fn attempt<'a>(
+        &'a self,
+        identity: &'a ProcessIdentity,
+        shutdown: &'a ProcessShutdown,
+    ) -> BoxFuture<'a, Result<(), IdentityError>> {
+        Box::pin(async move {
+            let stored = self.stored()?;
+            let validity = match (&stored, &identity.inner) {
+                (StoredCertificate::OutsideValidity(held), Some(inner)) => {
+                    inner.metrics.holds(held);
+                    held.validity_fault(now_seconds())
+                }
+                _ => None,
+            };
+            let (material, trust) = self.usable(stored).await.map_err(|error| match validity {
+                Some(validity) => IdentityError::OutsideValidity {
+                    validity,
+                    source: Box::new(error),
+                },
+                None => error,
+            })?;
+            let installed = identity.install(material, trust);
+            installed.map_err(|source| unusable(&self.files, source))?;
+            let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
+            let renewing = ManagerIssuer {
+                channel: self.endpoint.connect_with_connector_lazy(connector),
+                identity: identity.clone(),
+                settings: self.settings.clone(),
+                role: self.role,
+                manager: self.manager.clone(),
+            };
+            identity.maintain(Arc::new(renewing), Some(self.files.clone()), shutdown);
+            Ok(())
+        })
+    }
+
+    async fn usable(
+        &self,
+        stored: StoredCertificate,
+    ) -> Result<(KeyMaterial, Trust), IdentityError> {
+        match (stored, self.joining()) {
+            (StoredCertificate::Usable(material, trust), _) => Ok((material, trust)),
+            (StoredCertificate::Damaged { error, .. }, Err(_)) => Err(unusable(&self.files, error)),
+            (_, Err(error)) => Err(error),
+            (stored, Ok(joining)) => {
+                let damage = match &stored {
+                    StoredCertificate::Damaged { error, .. } => Some(with_causes(error)),
+                    _ => None,
+                };
+                let joined = joining.run(stored, &self.request, &self.files).await;
+                if let (Some(error), Ok(_)) = (damage, &joined) {
+                    let path = self.files.own.display();
+                    tracing::warn!(%path, error, "the stored certificate or its CA certificates were damaged, and have been replaced");
+                }
+                joined.map_err(IdentityError::Join)
+            }
+        }
+    }
+
+    fn stored(&self) -> Result<StoredCertificate, IdentityError> {
+        StoredCertificate::read(&self.files, self.role.into(), &self.settings.node.id)
+    }
+
+    fn joining(&self) -> Result<ClusterJoin, IdentityError> {
+        ClusterJoin::new(&self.settings, self.role, &self.manager)
     }
 }
 
-/// The role, the manager's address and the files for the certificate.
-fn join_settings(
-    settings: &Settings,
-    role: PeerRole,
-) -> Result<(Role, &String, IdentityPaths), IdentityError> {
-    let (Some(manager), PeerRole::Member(member)) = (&settings.manager.address, role) else {
-        return Err(IdentityError::None);
-    };
-    let files = IdentityPaths {
-        own: certificate_of(member, &settings.data_dir),
-        authorities: settings.data_dir.join(format!("authorities-{member}.pem")),
-    };
-    Ok((member, manager, files))
+fn token_remedy(role: Role) -> String {
+    format!(
+        "write a new token (darner token join create --role {role}) to [identity] token_file, or give it to darner join"
+    )
+}
+
+/// Whether a member has joined with this data directory. If this user cannot read that, it counts as joined.
+pub(crate) fn has_joined(member: Role, data_dir: &Path) -> bool {
+    let files = [certificate_of, configuration_of].map(|path| path(member, data_dir));
+    files.iter().any(|it| it.try_exists().unwrap_or(true))
 }
 
 /// The file with the certificate and key of a member that has joined.
-pub(crate) fn certificate_of(member: Role, data_dir: &Path) -> PathBuf {
+fn certificate_of(member: Role, data_dir: &Path) -> PathBuf {
     data_dir.join(format!("identity-{member}.pem"))
 }
 
@@ -145,66 +221,6 @@ fn unusable(files: &IdentityPaths, source: MaterialError) -> IdentityError {
     IdentityError::Material {
         origin: files.own.display().to_string(),
         source,
-    }
-}
-
-/// The stored certificate as soon as it is usable, or a new one. Retries while the manager is unreachable. With a
-/// certificate outside its validity it retries after any failure: many machines boot with a clock that is years off, and
-/// is set later.
-async fn first_certificate(
-    settings: &Settings,
-    role: Role,
-    manager: &str,
-    files: &IdentityPaths,
-) -> Result<(KeyMaterial, Trust), IdentityError> {
-    // One key for all attempts, so that a lost response does not use up the token.
-    let request = material::request().map_err(|error| unusable(files, error))?;
-    let (mut pause, mut last_error, mut is_first) = (RETRY.first, String::new(), true);
-    loop {
-        let stored = StoredCertificate::read(files, role.into(), &settings.node.id)?;
-        if std::mem::take(&mut is_first) {
-            warn_if_unusable(&stored, &files.own);
-        }
-        let waits_for_clock = matches!(stored, StoredCertificate::OutsideValidity(_));
-        let joined = match (stored, ClusterJoin::new(settings, role, manager)) {
-            (StoredCertificate::Usable(material, trust), _) => return Ok((material, trust)),
-            (StoredCertificate::Damaged { error, .. }, Err(_)) => Err(unusable(files, error)),
-            (_, Err(error)) => Err(error),
-            (stored, Ok(joining)) => joining
-                .run(stored, &request, files)
-                .await
-                .map_err(IdentityError::Join),
-        };
-        let error = match joined {
-            Err(IdentityError::Join(JoinError::Unreachable(why))) => why,
-            Err(error) if waits_for_clock => with_causes(&error),
-            joined => return joined,
-        };
-        if error != last_error {
-            tracing::warn!(manager, error, "joining the cluster failed; retrying");
-            last_error = error;
-        }
-        sleep(pause).await;
-        pause = RETRY.after(pause);
-    }
-}
-
-fn warn_if_unusable(stored: &StoredCertificate, path: &Path) {
-    let path = path.display();
-    match stored {
-        StoredCertificate::Missing | StoredCertificate::Usable(..) => {}
-        StoredCertificate::OutsideValidity(held) => {
-            let [from, until] =
-                [held.valid_from(), held.expiry()].map(humantime::format_rfc3339_seconds);
-            tracing::warn!(
-                %path, %from, %until,
-                "by this machine's clock the certificate has expired or is not valid yet; waiting until the clock is set, or joining again"
-            );
-        }
-        StoredCertificate::Damaged { error, .. } => {
-            let error = with_causes(error);
-            tracing::warn!(%path, error, "the stored certificate or its CA certificates are damaged; joining again");
-        }
     }
 }
 
@@ -438,11 +454,8 @@ impl ManagerIssuer {
             Err(error) => Err(error),
         };
         joined.map_err(|error| {
-            let (why, role) = (with_causes(&error), self.role);
-            format!(
-                "the manager refuses the certificate of this process, and joining again failed ({why}); \
-                 write a new token (darner manager token create --role {role}) to [identity] token_file"
-            )
+            let (why, remedy) = (with_causes(&error), token_remedy(self.role));
+            format!("the manager refuses this process's certificate, and joining again failed ({why}); {remedy}")
         })
     }
 }

@@ -123,8 +123,15 @@ impl Peer {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    pub(super) fn valid_from(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(self.not_before)
+    /// Completes "the certificate …" if `now` is outside its validity.
+    pub(super) fn validity_fault(&self, now: u64) -> Option<String> {
+        let date = |at| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(at));
+        if now < self.not_before {
+            let from = date(self.not_before);
+            Some(format!("is not valid until {from} by this machine's clock"))
+        } else {
+            (now > self.not_after).then(|| format!("expired on {}", date(self.not_after)))
+        }
     }
 
     pub fn expiry(&self) -> SystemTime {

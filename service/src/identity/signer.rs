@@ -12,7 +12,7 @@ use darner_proto::piece_map::PieceSigner;
 
 use crate::replace::replace;
 
-const KEY_FILE: &str = "piece-signing.key";
+pub(super) const KEY_FILE: &str = "piece-signing.key";
 
 /// Why there is no signing key.
 #[derive(Debug, thiserror::Error)]

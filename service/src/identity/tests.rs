@@ -4,8 +4,8 @@ use std::fs;
 
 use bytes::Bytes;
 use darner_proto::id::Role;
+use futures_util::future::BoxFuture;
 use http::Uri;
-use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType,
 };
@@ -17,6 +17,7 @@ use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
 use super::*;
 use crate::clock::system_time;
 use crate::config::StartFault;
+use crate::secret::Secret;
 use crate::settings::IdentityFiles;
 
 const MIRROR: PeerRole = PeerRole::Member(Role::Mirror);
@@ -112,7 +113,9 @@ impl Authority {
 
 fn identity(chain: &str, key: &str, trust: Trust) -> ProcessIdentity {
     let material = KeyMaterial::from_pem(chain, key, &tls::provider()).unwrap();
-    ProcessIdentity::new(material, trust, false, &IdentityMetrics::default()).unwrap()
+    let identity = ProcessIdentity::without_certificate(false, &IdentityMetrics::default());
+    identity.install(material, trust).unwrap();
+    identity
 }
 
 /// Listens with the identity of `server`, and echoes each byte to accepted clients.
@@ -426,7 +429,7 @@ async fn files_are_read_again_when_they_are_replaced_by_good_ones() {
     files.write(&chain, &key, &authorities);
     let identity = files.open(&shutdown).await.unwrap();
     let inner = identity.inner.clone().unwrap();
-    let held = || inner.current().material.certified.cert.clone();
+    let held = || inner.active().unwrap().material.certified.cert.clone();
     let first = held();
     for (chain, key) in [ca.pem(MIRROR, "mirror-2"), (chain, ca.pem(MIRROR, "x").1)] {
         files.write(&chain, &key, &authorities);
@@ -504,7 +507,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
         .await
         .unwrap();
     let inner = identity.inner.clone().unwrap();
-    let held = || inner.current().material.certified.cert.clone();
+    let held = || inner.active().unwrap().material.certified.cert.clone();
     let first = held();
     while held() == first {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -515,4 +518,96 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
     assert_eq!(*renewer.requests.lock(), 3);
     let keys = renewer.keys.lock();
     assert_ne!(keys[0], keys[1]);
+}
+
+#[tokio::test]
+async fn a_node_starts_with_an_expired_certificate_and_admits_no_peer_until_it_is_renewed() {
+    let ca = Authority::new("one");
+    let authorities = issued::pem_of(&[ca.certificate()]);
+    let key = KeyPair::generate().unwrap();
+    let spec = CertificateSpec {
+        name: "spiffe://cluster/darner/mirror/mirror-1",
+        validity: -3600..-60,
+    };
+    let files = Files::new();
+    files.write(
+        &issued::pem_of(&[ca.signs(&key, &spec)]),
+        &key.serialize_pem(),
+        &authorities,
+    );
+    let (metrics, health, shutdown) = Default::default();
+    let source = CertificateSource::new(&files.settings, Role::Mirror, None).unwrap();
+    let node = source.start(&metrics, &health, &shutdown).await.unwrap();
+    let problem = health.problem_of(HEALTH_PART).unwrap();
+    assert!(
+        problem.contains("expired") && problem.ends_with(files::REMEDY),
+        "{problem}"
+    );
+    assert_eq!(
+        health.waiting_for().len(),
+        1,
+        "a node that has never joined is not ready"
+    );
+
+    let (peer, revoked) = (ca.identity(MIRROR, "peer"), ca.identity(MIRROR, "revoked"));
+    node.update_trust(&Trust {
+        revoked: [("revoked".parse().unwrap(), u64::MAX)].into(),
+        ..Trust::default()
+    });
+    let at_node = listen(&node, AcceptedCallers::Known, PeerRole::NODES).await;
+    let at_peer = listen(&peer, AcceptedCallers::Known, PeerRole::NODES).await;
+    assert!(reach(&peer, &at_node, PeerRole::NODES).await.is_err());
+    assert!(reach(&node, &at_peer, PeerRole::NODES).await.is_err());
+
+    let (chain, key) = ca.pem(MIRROR, "mirror-1");
+    files.write(&chain, &key, &authorities);
+    timeout(Duration::from_secs(30), health.ready())
+        .await
+        .unwrap();
+    assert_eq!(health.degraded(), []);
+    assert!(reach(&peer, &at_node, PeerRole::NODES).await.is_ok());
+    assert!(reach(&node, &at_peer, PeerRole::NODES).await.is_ok());
+    assert!(reach(&revoked, &at_node, PeerRole::NODES).await.is_err());
+}
+
+#[tokio::test]
+async fn missing_files_end_only_the_first_start_of_a_node() {
+    let files = Files::new();
+    let start = async || {
+        let (metrics, health, shutdown) = Default::default();
+        let source = CertificateSource::new(&files.settings, Role::Mirror, None).unwrap();
+        let started = source.start(&metrics, &health, &shutdown).await;
+        started.map(|_| (health.waiting_for().len(), health.degraded().len()))
+    };
+    assert!(matches!(start().await, Err(IdentityError::Material { .. })));
+    signer::piece_signer(&files.settings.data_dir, files.settings.node.id.clone()).unwrap();
+    assert_eq!(start().await.unwrap(), (0, 1));
+}
+
+/// Fails until it is given a key.
+#[derive(Debug, Default)]
+struct LateKeyStore(Mutex<Option<Secret>>);
+
+impl ClusterKeyStore for LateKeyStore {
+    fn read(&self) -> BoxFuture<'_, Result<Secret, String>> {
+        Box::pin(async { self.0.lock().clone().ok_or("the API is down".to_owned()) })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_starts_before_its_cluster_key_can_be_read() {
+    let (files, store) = (Files::new(), Arc::<LateKeyStore>::default());
+    let (metrics, health, shutdown) = Default::default();
+    let source = CertificateSource::new(&files.settings, Role::Mirror, Some(store.clone()));
+    let node = source
+        .unwrap()
+        .start(&metrics, &health, &shutdown)
+        .await
+        .unwrap();
+    assert!(node.problem().unwrap().contains("the API is down"));
+    *store.0.lock() = Some(Secret::new("7".repeat(64)));
+    timeout(Duration::from_secs(6), health.ready())
+        .await
+        .unwrap();
+    assert!(node.is_within_validity() && node.problem().is_none());
 }
