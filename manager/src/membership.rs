@@ -61,7 +61,7 @@ pub const ROLES: [Role; 3] = [Role::Mirror, Role::Seed, Role::Scheduler];
 const NODE_ROLES: [Role; 2] = [Role::Mirror, Role::Seed];
 
 /// Identifies a member. A seed and a scheduler on one node share an id but are two members.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MemberKey {
     pub role: Role,
     pub id: HostId,

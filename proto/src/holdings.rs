@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::digest::Digest;
 use crate::invalid::Invalid;
 use crate::name::{Repository, Tag};
+use crate::outage::changes::OutageReportChanges;
 use crate::outage::report::OutageReport;
 use crate::wire;
 
@@ -108,6 +109,14 @@ pub struct RuntimeImages {
     pub without_layers: Vec<Digest>,
 }
 
+/// The difference between two lists of containerd's images.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RuntimeChanges {
+    /// An image that was in the other list moves.
+    pub added: RuntimeImages,
+    pub removed: Vec<Digest>,
+}
+
 /// What containerd's content folder has of an image, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RuntimeCopy {
@@ -136,6 +145,10 @@ pub struct HoldingsReport {
     pub runtime: Option<RuntimeImages>,
     /// The same.
     pub outage: Option<Arc<OutageReport>>,
+    /// In place of `runtime`, for a manager that takes changes.
+    pub runtime_changes: Option<RuntimeChanges>,
+    /// In place of `outage`, for such a manager.
+    pub outage_changes: Option<OutageReportChanges>,
 }
 
 /// The manager's reply to a report.
@@ -145,6 +158,8 @@ pub struct HoldingsReply {
     pub needs_full_report: bool,
     /// Images whose contents the manager needs.
     pub unknown: Vec<Digest>,
+    /// False for managers up to 0.5.0, which take only whole lists.
+    pub takes_changes: bool,
 }
 
 impl HeldImage {
@@ -163,6 +178,42 @@ impl HeldImage {
 }
 
 impl RuntimeImages {
+    /// What makes `self` into `now`; `None` if they differ at most in their order.
+    pub fn changes_to(&self, now: &Self) -> Option<RuntimeChanges> {
+        let without = |listed: &[Digest], others: &[&Vec<Digest>]| {
+            let others = BTreeSet::from_iter(others.iter().copied().flatten());
+            Vec::from_iter(listed.iter().filter(|it| !others.contains(it)).copied())
+        };
+        let before = [&self.whole[..], &self.without_layers].concat();
+        let added = Self {
+            is_readable: now.is_readable,
+            whole: without(&now.whole, &[&self.whole]),
+            without_layers: without(&now.without_layers, &[&self.without_layers]),
+        };
+        let removed = without(&before, &[&now.whole, &now.without_layers]);
+        let is_same = self.is_readable == now.is_readable
+            && added.whole.is_empty()
+            && added.without_layers.is_empty()
+            && removed.is_empty();
+        (!is_same).then_some(RuntimeChanges { added, removed })
+    }
+
+    pub fn apply(&mut self, RuntimeChanges { added, removed }: RuntimeChanges) {
+        let changed = [&removed, &added.whole, &added.without_layers];
+        let changed = BTreeSet::from_iter(changed.into_iter().flatten().copied());
+        self.is_readable = added.is_readable;
+        let mut room = MAX_RUNTIME_IMAGES;
+        for (list, added) in [
+            (&mut self.whole, added.whole),
+            (&mut self.without_layers, added.without_layers),
+        ] {
+            list.retain(|it| !changed.contains(it));
+            list.extend(added);
+            list.truncate(room);
+            room -= list.len();
+        }
+    }
+
     /// The best copy of any of `digests`; `None` if the node cannot tell.
     pub fn copy_of(&self, digests: &BTreeSet<Digest>) -> Option<RuntimeCopy> {
         let has_any = |listed: &[Digest]| listed.iter().any(|it| digests.contains(it));
@@ -233,6 +284,8 @@ impl From<&HoldingsReport> for wire::HoldingsReport {
             left_off: report.omitted,
             runtime: report.runtime.as_ref().map(Into::into),
             outage: report.outage.as_deref().map(Into::into),
+            runtime_changes: report.runtime_changes.as_ref().map(Into::into),
+            outage_changes: report.outage_changes.as_ref().map(Into::into),
         }
     }
 }
@@ -254,6 +307,28 @@ impl TryFrom<wire::HoldingsReport> for HoldingsReport {
                 .map(TryInto::try_into)
                 .transpose()?
                 .map(Arc::new),
+            runtime_changes: report.runtime_changes.map(TryInto::try_into).transpose()?,
+            outage_changes: report.outage_changes.map(TryInto::try_into).transpose()?,
+        })
+    }
+}
+
+impl From<&RuntimeChanges> for wire::RuntimeChanges {
+    fn from(changes: &RuntimeChanges) -> Self {
+        Self {
+            added: Some((&changes.added).into()),
+            removed: changes.removed.iter().map(digest).collect(),
+        }
+    }
+}
+
+impl TryFrom<wire::RuntimeChanges> for RuntimeChanges {
+    type Error = Invalid;
+
+    fn try_from(changes: wire::RuntimeChanges) -> Result<Self, Invalid> {
+        Ok(Self {
+            added: changes.added.unwrap_or_default().try_into()?,
+            removed: digests(&changes.removed, MAX_RUNTIME_IMAGES)?,
         })
     }
 }
@@ -298,6 +373,7 @@ impl From<&HoldingsReply> for wire::HoldingsReply {
         Self {
             again: reply.needs_full_report,
             unknown: reply.unknown.iter().map(digest).collect(),
+            takes_changes: reply.takes_changes,
         }
     }
 }
@@ -309,6 +385,7 @@ impl TryFrom<wire::HoldingsReply> for HoldingsReply {
         Ok(Self {
             needs_full_report: reply.again,
             unknown: digests(&reply.unknown, MAX_FACTS)?,
+            takes_changes: reply.takes_changes,
         })
     }
 }

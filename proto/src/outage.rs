@@ -10,6 +10,7 @@
 //! | [`report`] | what a node tells the manager for the forecast |
 
 pub mod answer;
+pub mod changes;
 pub mod knowledge;
 pub mod records;
 pub mod report;

@@ -2927,6 +2927,29 @@ pub struct HoldingsReport {
     /// The same. Nodes up to 0.4.0 send none.
     #[prost(message, optional, tag = "10")]
     pub outage: ::core::option::Option<OutageReport>,
+    /// These two go only to a manager that has replied with `takes_changes`, in place of the two before.
+    #[prost(message, optional, tag = "11")]
+    pub runtime_changes: ::core::option::Option<RuntimeChanges>,
+    #[prost(message, optional, tag = "12")]
+    pub outage_changes: ::core::option::Option<OutageChanges>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RuntimeChanges {
+    /// An image that was in the other list moves.
+    #[prost(message, optional, tag = "1")]
+    pub added: ::core::option::Option<RuntimeImages>,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub removed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// `proto/src/outage/changes.rs` describes the fields.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OutageChanges {
+    #[prost(message, optional, tag = "1")]
+    pub removed: ::core::option::Option<OutageReport>,
+    #[prost(message, optional, tag = "2")]
+    pub added: ::core::option::Option<OutageReport>,
+    #[prost(bool, tag = "3")]
+    pub more: bool,
 }
 /// The digests of the manifests and indexes in containerd's content folder.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2949,6 +2972,9 @@ pub struct HoldingsReply {
     /// Digests of manifests whose contents the manager needs.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub unknown: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// False for managers up to 0.5.0.
+    #[prost(bool, tag = "3")]
+    pub takes_changes: bool,
 }
 /// A public and a private copy of the same manifest are separate entries.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -15,6 +15,7 @@ use darner_proto::holdings::{
 use darner_proto::name::{Repository, Tag};
 use darner_proto::outage::report::OutageReport;
 
+use super::outage::received::ReceivedOutageReport;
 use crate::membership::MemberKey;
 
 /// Maximum number of images; further ones are ignored.
@@ -52,7 +53,7 @@ pub(super) struct CatalogNode {
     pub(super) images: BTreeSet<ImageId>,
     pub(super) left_off: u32,
     runtime: RuntimeImages,
-    outage: Option<Arc<OutageReport>>,
+    outage: ReceivedOutageReport,
 }
 
 #[derive(Debug)]
@@ -80,20 +81,28 @@ impl Catalog {
             self.forget(key);
         }
         let follows = report.is_full_report || report.sequence == self.sequence(key) + 1;
+        let again = HoldingsReply {
+            needs_full_report: true,
+            unknown: Vec::new(),
+            takes_changes: true,
+        };
         if !follows || (!report.is_full_report && !self.node_ids.contains_key(key)) {
-            return HoldingsReply {
-                needs_full_report: true,
-                unknown: Vec::new(),
-            };
+            return again;
         }
         let id = self.node(key);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.sequence = report.sequence;
             node.is_listed |= report.held.len() < MAX_HELD;
             node.left_off = report.omitted;
-            node.outage = report.outage.or(node.outage.take());
             if let Some(runtime) = report.runtime {
                 node.runtime = runtime;
+            }
+            if let Some(changes) = report.runtime_changes {
+                node.runtime.apply(changes);
+            }
+            if !node.outage.update(report.outage, report.outage_changes) {
+                self.forget(key);
+                return again;
             }
         }
         for gone in &report.removed {
@@ -110,6 +119,7 @@ impl Catalog {
         HoldingsReply {
             needs_full_report: false,
             unknown: self.unknown(id),
+            takes_changes: true,
         }
     }
 
@@ -120,10 +130,14 @@ impl Catalog {
         node.map_or(0, |node| node.sequence)
     }
 
-    /// Whether a node has listed all its images, and the contents of each are known.
+    /// Whether a node has sent all parts of its first report, and the contents of each image are known.
     pub fn knows_all_of(&self, key: &MemberKey) -> bool {
         let id = self.node_ids.get(key);
-        self.has_report_of(key) && id.is_some_and(|id| self.unknown(*id).is_empty())
+        let is_whole = |id: &NodeId| {
+            let node = self.nodes.get(id);
+            node.is_some_and(|it| !it.outage.is_arriving()) && self.unknown(*id).is_empty()
+        };
+        self.has_report_of(key) && id.is_some_and(is_whole)
     }
 
     /// The images of a node's containerd, private ones included.
@@ -133,7 +147,7 @@ impl Catalog {
 
     /// `None` for a node that has not reported yet, or has version 0.4.0 or earlier.
     pub fn outage_report(&self, key: &MemberKey) -> Option<Arc<OutageReport>> {
-        self.nodes.get(self.node_ids.get(key)?)?.outage.clone()
+        self.nodes.get(self.node_ids.get(key)?)?.outage.whole()
     }
 
     pub(super) fn has_runtime_images(&self) -> bool {
@@ -186,7 +200,7 @@ impl Catalog {
             images: BTreeSet::new(),
             left_off: 0,
             runtime: RuntimeImages::default(),
-            outage: None,
+            outage: ReceivedOutageReport::default(),
         };
         self.nodes.insert(self.last_node, node);
         self.node_ids.insert(key.clone(), self.last_node);

@@ -7,6 +7,7 @@
 //! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have all of it. Other remains of old images are of no interest.
 
 mod cluster;
+pub(super) mod received;
 mod repository;
 #[cfg(test)]
 mod tests;

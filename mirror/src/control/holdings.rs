@@ -16,7 +16,7 @@ use darner_mirror_content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
 use darner_mirror_imports::{KnownImports, as_records};
 use darner_mirror_records::PullRecorder;
 use darner_mirror_resolve::names::MAX_MANIFEST;
-use darner_mirror_store::{ContentStore, RepositoryRecords};
+use darner_mirror_store::{ContentStore, RepositoryRecords, TagRecord};
 use darner_mirror_upstream::referrers_subject;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
@@ -24,6 +24,7 @@ use darner_proto::holdings::{
     MAX_NAMES, MAX_TAGS, TagName,
 };
 use darner_proto::imports::ImportList;
+use darner_proto::name::{Repository, Tag};
 use darner_proto::oci::Platform;
 use darner_proto::outage::report::OutageReport;
 use darner_proto::pulls::DiskUsage;
@@ -63,6 +64,7 @@ pub(crate) struct StoreScanner {
 
 /// Parsed manifests by digest; they never change.
 type ParsedManifests = HashMap<Digest, HeldManifest>;
+type TagsByDigest<'a> = HashMap<Digest, Vec<(&'a Tag, &'a TagRecord)>>;
 
 impl StoreScanner {
     pub(crate) fn new(
@@ -233,9 +235,14 @@ impl HeldImagesScan {
                 Some(HeldManifest::Other) | None => {}
             }
         }
+        let mut tags = TagsByDigest::new();
+        for (tag, record) in &repository.tags {
+            tags.entry(record.digest).or_default().push((tag, record));
+        }
         for facts in images {
             let name = name(
-                repository,
+                &repository.repository,
+                &tags,
                 &facts.digest,
                 &parent_indexes(&facts.digest, &listed),
             );
@@ -344,14 +351,18 @@ fn parent_indexes(image: &Digest, listed: &BTreeMap<Digest, Vec<Digest>>) -> BTr
 }
 
 /// What a repository calls an image: its tags, and those of the indexes above it.
-fn name(name: &RepositoryRecords, image: &Digest, indexes: &BTreeSet<Digest>) -> HeldImageName {
-    let tags = name.tags.iter();
+fn name(
+    repository: &Repository,
+    tags: &TagsByDigest<'_>,
+    image: &Digest,
+    indexes: &BTreeSet<Digest>,
+) -> HeldImageName {
+    let named = indexes.iter().chain([image]);
+    let tags = named.filter_map(|digest| tags.get(digest)).flatten();
     let tags = tags.filter(|(tag, _)| referrers_subject(tag).is_none());
-    let tags =
-        tags.filter(|(_, record)| record.digest == *image || indexes.contains(&record.digest));
     let mut tags: Vec<_> = tags
         .map(|(tag, record)| TagName {
-            tag: tag.clone(),
+            tag: (*tag).clone(),
             named: record.digest,
             checked_ms: record.checked_ms,
         })
@@ -360,7 +371,7 @@ fn name(name: &RepositoryRecords, image: &Digest, indexes: &BTreeSet<Digest>) ->
     tags.truncate(MAX_TAGS);
     tags.sort_by(|one, other| one.tag.cmp(&other.tag));
     HeldImageName {
-        repository: name.repository.clone(),
+        repository: repository.clone(),
         tags,
         indexes: indexes.iter().take(MAX_INDEXES).copied().collect(),
     }

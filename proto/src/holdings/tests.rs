@@ -43,6 +43,14 @@ fn a_report_survives_the_wire() {
         facts: vec![Arc::new(facts)],
         omitted: 2,
         outage: Some(Arc::default()),
+        outage_changes: Some(OutageReportChanges {
+            has_more: true,
+            ..OutageReportChanges::default()
+        }),
+        runtime_changes: Some(RuntimeChanges {
+            added: RuntimeImages::default(),
+            removed: vec![held().key.digest],
+        }),
         runtime: Some(RuntimeImages {
             is_readable: true,
             whole: vec![held().key.digest],
@@ -54,6 +62,7 @@ fn a_report_survives_the_wire() {
     let reply = HoldingsReply {
         needs_full_report: true,
         unknown: vec![held().key.digest],
+        takes_changes: true,
     };
     let decoded = HoldingsReply::try_from(wire::HoldingsReply::from(&reply)).unwrap();
     assert_eq!(decoded, reply);
@@ -106,5 +115,29 @@ proptest! {
             prop_assert_eq!(share.has(at), *bit);
         }
         prop_assert_eq!(share.is_all(), bits.iter().all(|bit| *bit));
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn changes_make_one_list_of_containerds_images_into_the_other(before: [u8; 8], after: [u8; 8], is_readable: bool) {
+        // Each byte says in which list its image is, if in any.
+        let listed = |places: [u8; 8], place: u8| {
+            let found = (0..8).filter(|at: &u8| places[usize::from(*at)] % 3 == place);
+            Vec::from_iter(BTreeSet::from_iter(found.map(|at| Digest::sha256(&[at]))))
+        };
+        let images = |places, is_readable| RuntimeImages {
+            is_readable,
+            whole: listed(places, 0),
+            without_layers: listed(places, 1),
+        };
+        let (mut known, now) = (images(before, true), images(after, is_readable));
+        if let Some(changes) = known.changes_to(&now) {
+            known.apply(changes);
+        }
+        proptest::prop_assert_eq!(known.changes_to(&now), None);
+        known.whole.sort();
+        known.without_layers.sort();
+        proptest::prop_assert_eq!(known, now);
     }
 }

@@ -30,7 +30,7 @@ pub struct OutageReport {
 }
 
 /// Which rules give out a repository's images. One repository may have several kinds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum StandingKind {
     Public,
     Private,
@@ -117,9 +117,9 @@ impl RepositoryStanding {
 }
 
 impl OutageReport {
-    /// Keeps the first repositories that fit [`MAX_REPORT_BYTES`], and sorts them, so that equal reports compare as equal.
-    pub fn fit(&mut self) {
-        let (mut left, mut dropped) = (MAX_REPORT_BYTES, HashSet::new());
+    /// Keeps the first repositories that fit `max_bytes`, and sorts all lists, as [changes](super::changes) need them.
+    pub fn fit(&mut self, max_bytes: usize) {
+        let (mut left, mut dropped) = (max_bytes, HashSet::new());
         for standing in &self.repositories {
             match left.checked_sub(wire::RepositoryStanding::from(standing).encoded_len()) {
                 Some(rest) => left = rest,
@@ -129,8 +129,15 @@ impl OutageReport {
         self.is_truncated |= !dropped.is_empty();
         self.repositories
             .retain(|standing| !dropped.contains(&standing.repository));
-        self.repositories
-            .sort_by(|one, other| one.repository.cmp(&other.repository));
+        self.sort();
+    }
+
+    /// The size of its repositories on the wire.
+    pub fn bytes(&self) -> usize {
+        let sizes = self.repositories.iter();
+        sizes
+            .map(|it| wire::RepositoryStanding::from(it).encoded_len())
+            .sum()
     }
 }
 
@@ -183,14 +190,6 @@ impl From<&RepositoryStanding> for wire::RepositoryStanding {
             StandingKind::Private => wire::StandingKind::Private,
             StandingKind::Imported => wire::StandingKind::Imported,
         };
-        let tag = |tag: &TagStanding| wire::TagStanding {
-            tag: tag.tag.to_string(),
-            digest: digest(&tag.digest),
-            confirmed_ms: tag.confirmed_ms,
-            until_ms: tag.until_ms,
-            blocked: tag.is_blocked,
-            hides_public: tag.hides_public,
-        };
         let withdrawn = |(reference, at_ms): &(Reference, u64)| wire::WithdrawnName {
             reference: reference.to_string(),
             at_ms: *at_ms,
@@ -204,7 +203,7 @@ impl From<&RepositoryStanding> for wire::RepositoryStanding {
             seeds_decline: standing.seeds_decline,
             kept_on_node: standing.is_kept_on_node,
             never_answered: standing.is_never_answered,
-            tags: standing.tags.iter().map(tag).collect(),
+            tags: standing.tags.iter().map(Into::into).collect(),
             images: standing.images.iter().map(Into::into).collect(),
             withdrawn: standing.withdrawn.iter().map(withdrawn).collect(),
         }
@@ -241,6 +240,19 @@ impl TryFrom<wire::RepositoryStanding> for RepositoryStanding {
             tags: all(standing.tags)?,
             images: all(standing.images)?,
         })
+    }
+}
+
+impl From<&TagStanding> for wire::TagStanding {
+    fn from(tag: &TagStanding) -> Self {
+        Self {
+            tag: tag.tag.to_string(),
+            digest: digest(&tag.digest),
+            confirmed_ms: tag.confirmed_ms,
+            until_ms: tag.until_ms,
+            blocked: tag.is_blocked,
+            hides_public: tag.hides_public,
+        }
     }
 }
 
@@ -365,7 +377,7 @@ mod tests {
             ],
             ..OutageReport::default()
         };
-        report.fit();
+        report.fit(MAX_REPORT_BYTES);
         assert_eq!(
             (report.repositories, report.is_truncated),
             (vec![small], true)

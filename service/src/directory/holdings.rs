@@ -4,6 +4,9 @@
 //! [`HoldingsReporter`] decides what to report next, and [`ReportedHoldings`] links the mirror with the
 //! connection to the manager. The manager keeps the reports in memory only. Its responses to
 //! keep-alives and reports show if it has lost them, and then everything is reported again.
+//!
+//! Keep-alives share the connection, and must not wait behind a report. So parts begin small, and [grow](outage) only
+//! on a link that has proved fast.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,16 +18,19 @@ use darner_proto::holdings::{
     MAX_REPORT, RuntimeImages,
 };
 use darner_proto::id::Host;
+use darner_proto::outage::changes::OutageReportChanges;
 use darner_proto::outage::report::OutageReport;
 use darner_proto::wire;
 use darner_proto::wire::catalog_client::CatalogClient;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::session::with_timeout;
+use outage::OutageSender;
 
+mod outage;
 #[cfg(test)]
 mod tests;
 
@@ -119,7 +125,8 @@ impl ReportedHoldings {
                     .await
             {
                 tracing::debug!(code = ?status.code(), "reporting images to the manager failed");
-                reporter.forget();
+                // If the manager has got the report all the same, it refuses the next one's sequence number.
+                reporter.outage.failed();
                 sleep(random_delay(FULL_REPORT_SPREAD)).await;
                 continue;
             }
@@ -156,8 +163,9 @@ impl ReportedHoldings {
                 role: wire::Role::from(host.role).into(),
                 ..(&report).into()
             };
+            let sent_at = Instant::now();
             let reply = with_timeout(client.tell(message)).await?.into_inner();
-            reporter.answered(report, &HoldingsReply::try_from(reply)?);
+            reporter.answered(report, &reply.try_into()?, sent_at.elapsed());
             self.sent.send_replace(reporter.sequence);
             sleep(PAUSE).await;
         }
@@ -186,14 +194,15 @@ struct HoldingsReporter {
     left_off: u32,
     runtime: RuntimeImages,
     reported_runtime: RuntimeImages,
-    reported_outage: Option<Arc<OutageReport>>,
+    takes_changes: bool,
+    outage: OutageSender,
     wanted: BTreeSet<Digest>,
     described: HashMap<Digest, Arc<ImageFacts>>,
 }
 
 impl HoldingsReporter {
     /// The next part of the difference between `now` and what the manager has received.
-    fn next(&self, now: &HoldingsSnapshot) -> Option<HoldingsReport> {
+    fn next(&mut self, now: &HoldingsSnapshot) -> Option<HoldingsReport> {
         let changed = now.images.iter();
         let changed = changed.filter(|(key, held)| {
             let reported = self.reported.get(key);
@@ -209,7 +218,8 @@ impl HoldingsReporter {
             let known = self.described.get(digest);
             self.wanted.contains(digest) || known.is_some_and(|known| known != *facts)
         });
-        let report = HoldingsReport {
+        let runtime_changes = self.reported_runtime.changes_to(&self.runtime);
+        let mut report = HoldingsReport {
             sequence: self.sequence + 1,
             is_full_report: !self.has_started,
             held: changed
@@ -222,33 +232,55 @@ impl HoldingsReporter {
                 .take(MAX_FACTS)
                 .collect(),
             omitted: now.left_off,
-            runtime: (self.runtime != self.reported_runtime).then(|| self.runtime.clone()),
-            outage: (self.reported_outage.as_ref() != Some(&now.outage))
-                .then(|| now.outage.clone()),
+            ..HoldingsReport::default()
         };
+        if self.takes_changes {
+            report.runtime_changes = runtime_changes;
+            report.outage_changes = self.outage.next_changes(&now.outage);
+        } else {
+            report.runtime = runtime_changes.map(|_| self.runtime.clone());
+            // The first response tells whether the manager takes changes. A whole report may be lost to a slow link.
+            let may_be_large = self.has_started
+                && report.held.is_empty()
+                && report.facts.is_empty()
+                && report.runtime.is_none();
+            report.outage = self.outage.next_whole(&now.outage, may_be_large);
+            if report.is_full_report && report.outage.is_none() {
+                report.outage_changes = Some(OutageReportChanges {
+                    has_more: true,
+                    ..OutageReportChanges::default()
+                });
+            }
+        }
         let is_unchanged = report.held.is_empty()
             && report.removed.is_empty()
             && report.facts.is_empty()
             && report.runtime.is_none()
+            && report.runtime_changes.is_none()
             && report.outage.is_none()
+            && report.outage_changes.is_none()
             && report.omitted == self.left_off;
         (report.is_full_report || self.is_list_open || !is_unchanged).then_some(report)
     }
 
-    /// Notes that the manager received `report`.
-    fn answered(&mut self, report: HoldingsReport, reply: &HoldingsReply) {
+    /// Notes that the manager received `report`, and has responded after `took`.
+    fn answered(&mut self, report: HoldingsReport, reply: &HoldingsReply, took: Duration) {
         self.sequence = report.sequence;
-        if reply.needs_full_report {
+        if reply.needs_full_report || self.takes_changes && !reply.takes_changes {
             self.forget();
             return;
         }
         self.has_started = true;
+        self.takes_changes = reply.takes_changes;
         self.is_list_open = report.held.len() == MAX_HELD;
         self.left_off = report.omitted;
         if let Some(runtime) = report.runtime {
             self.reported_runtime = runtime;
         }
-        self.reported_outage = report.outage.or(self.reported_outage.take());
+        if let Some(changes) = report.runtime_changes {
+            self.reported_runtime.apply(changes);
+        }
+        self.outage.answered(report.outage_changes, took);
         for held in report.held {
             self.reported.insert(held.key, held);
         }

@@ -92,10 +92,9 @@ impl<'a> ClusterReports<'a> {
                     .filter(|it| it.1.1 || !has_mirrors)
                     .map(|it| *it.0)
             };
-            let has_reported = |node: &ForecastNode| {
-                node.report.is_some() && standings.iter().any(|it| it.0.key == node.key)
-            };
-            let silent = || partial.iter().filter(|node| !has_reported(node));
+            let reporting = standings.iter().map(|it| it.0).filter(is_partial);
+            let reporting: HashSet<_> = reporting.map(|node| &node.key).collect();
+            let silent = || partial.iter().filter(|node| !reporting.contains(&node.key));
             let standings = standings
                 .iter()
                 .map(|&(node, scope, standing)| NodeStanding {

@@ -11,7 +11,8 @@ use darner_proto::holdings::{HeldBlobMask, MAX_RUNTIME_IMAGES};
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::outage::report::{
-    ImageStanding, OutageReport, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
+    ImageStanding, MAX_REPORT_BYTES, OutageReport, PlatformStanding, RepositoryStanding,
+    StandingKind, TagStanding,
 };
 use darner_proto::peer::ResolveTarget;
 
@@ -90,7 +91,7 @@ impl ContentService {
             is_truncated: false,
             takes_tags_from_mirrors: !self.0.resolver.takes_tags_only_from_seeds(),
         };
-        report.fit();
+        report.fit(MAX_REPORT_BYTES);
         report
     }
 }
@@ -253,9 +254,6 @@ impl ReportScan<'_> {
             .into_iter()
             .map(|root| self.image(&standing, root))
             .collect();
-        names
-            .withdrawn
-            .sort_by_cached_key(|(name, _)| name.to_string());
         standing.withdrawn = names.withdrawn;
         standing
     }

@@ -1,5 +1,8 @@
 use super::*;
 use darner_proto::holdings::HeldBlobMask;
+use darner_proto::oci::ImageName;
+use darner_proto::outage::report::{MAX_REPORT_BYTES, RepositoryStanding, StandingKind};
+use prost::Message as _;
 
 fn key(n: u32) -> ImageKey {
     ImageKey {
@@ -50,7 +53,7 @@ fn report_all(
     while let Some(report) = reporter.next(now) {
         assert!(reports.len() < 100, "it goes on and on");
         reports.push(report.clone());
-        reporter.answered(report, reply);
+        reporter.answered(report, reply, Duration::ZERO);
     }
     reports
 }
@@ -105,8 +108,9 @@ fn image_contents_are_reported_on_request_and_on_change() {
     let asks = HoldingsReply {
         needs_full_report: false,
         unknown: vec![key(1).digest],
+        takes_changes: false,
     };
-    reporter.answered(first, &asks);
+    reporter.answered(first, &asks, Duration::ZERO);
     let reports = report_all(&mut reporter, &now, &HoldingsReply::default());
     assert_eq!(reports[0].facts, [facts(1, "")]);
     now.facts.insert(key(1).digest, facts(1, "linux/amd64"));
@@ -117,6 +121,7 @@ fn image_contents_are_reported_on_request_and_on_change() {
     let stranger = HoldingsReply {
         needs_full_report: false,
         unknown: vec![key(9).digest],
+        takes_changes: false,
     };
     now.left_off = 1;
     assert_eq!(report_all(&mut reporter, &now, &stranger).len(), 1);
@@ -147,8 +152,9 @@ fn a_manager_that_lost_reports_gets_a_full_report() {
     let again = HoldingsReply {
         needs_full_report: true,
         unknown: Vec::new(),
+        takes_changes: false,
     };
-    reporter.answered(part, &again);
+    reporter.answered(part, &again, Duration::ZERO);
     let reports = report_all(&mut reporter, &more, &HoldingsReply::default());
     assert_eq!(
         (reports[0].is_full_report, reports[0].held.len()),
@@ -168,4 +174,120 @@ fn a_list_that_fills_its_last_part_ends_with_an_empty_one() {
         Vec::from_iter(reports.iter().map(|it| it.held.len())),
         [MAX_HELD, 0]
     );
+}
+
+/// A manager behind a link, which gives up a message after five seconds.
+#[derive(Default)]
+struct LinkedManager {
+    bytes_per_second: usize,
+    takes_changes: bool,
+    outage: OutageReport,
+    runtime: RuntimeImages,
+}
+
+impl LinkedManager {
+    /// Returns the time that each message has taken.
+    fn receive(
+        &mut self,
+        reporter: &mut HoldingsReporter,
+        now: &HoldingsSnapshot,
+    ) -> Vec<Duration> {
+        let mut times = Vec::new();
+        while let Some(report) = reporter.next(now) {
+            assert!(times.len() < 200, "the reports do not end");
+            let bytes = wire::HoldingsReport::from(&report).encoded_len();
+            let took = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+            times.push(took);
+            if took > Duration::from_secs(5) {
+                reporter.outage.failed();
+                continue;
+            }
+            let taken = report.clone();
+            self.outage = taken.outage.as_deref().unwrap_or(&self.outage).clone();
+            self.runtime = taken.runtime.unwrap_or(self.runtime.clone());
+            if self.takes_changes {
+                taken
+                    .outage_changes
+                    .into_iter()
+                    .for_each(|it| self.outage.apply(it));
+                taken
+                    .runtime_changes
+                    .into_iter()
+                    .for_each(|it| self.runtime.apply(it));
+            }
+            let reply = HoldingsReply {
+                takes_changes: self.takes_changes,
+                ..HoldingsReply::default()
+            };
+            reporter.answered(report, &reply, took);
+        }
+        times
+    }
+}
+
+/// About 200 bytes for each repository, and as many images in containerd as a node lists.
+fn large_node(reporter: &mut HoldingsReporter, repositories: u32) -> HoldingsSnapshot {
+    let standing = |number| {
+        let name: ImageName = format!("r.test/{number:0170}:v1").parse().unwrap();
+        RepositoryStanding::new(name.repository, StandingKind::Public)
+    };
+    let mut outage = OutageReport {
+        repositories: (0..repositories).map(standing).collect(),
+        ..OutageReport::default()
+    };
+    outage.fit(MAX_REPORT_BYTES);
+    reporter.runtime.whole = (0..repositories)
+        .rev()
+        .take(400)
+        .map(|n| key(n).digest)
+        .collect();
+    HoldingsSnapshot {
+        outage: Arc::new(outage),
+        ..snapshot([1])
+    }
+}
+
+#[test]
+fn no_part_holds_up_a_keep_alive_and_a_pull_costs_only_its_change() {
+    for (bytes_per_second, max_parts) in [(12_000, 130), (10_000_000, 14)] {
+        let mut reporter = HoldingsReporter::default();
+        let mut manager = LinkedManager {
+            bytes_per_second,
+            takes_changes: true,
+            ..LinkedManager::default()
+        };
+        let now = large_node(&mut reporter, 10_000);
+        let times = manager.receive(&mut reporter, &now);
+        assert!(times.len() <= max_parts, "{}", times.len());
+        assert!(times.iter().all(|it| it.as_secs() < 2), "{times:?}");
+        assert!(manager.outage == *now.outage);
+
+        manager.bytes_per_second = 1000;
+        let now = large_node(&mut reporter, 10_001);
+        let times = manager.receive(&mut reporter, &now);
+        assert!(times.len() == 1 && times[0].as_secs() < 1, "{times:?}");
+        assert!(manager.outage == *now.outage);
+        assert_eq!(manager.runtime.changes_to(&reporter.runtime), None);
+    }
+}
+
+#[test]
+fn a_manager_of_0_5_0_gets_the_whole_report_or_as_much_as_its_link_allows() {
+    let mut reporter = HoldingsReporter::default();
+    let mut manager = LinkedManager::default();
+    for (repositories, bytes_per_second, is_whole) in [
+        (600, 50_000, true),
+        (601, 12_000, false),
+        (602, 12_000, false),
+        (603, 1_000_000, true),
+    ] {
+        manager.bytes_per_second = bytes_per_second;
+        let now = large_node(&mut reporter, repositories);
+        let times = manager.receive(&mut reporter, &now);
+        let lost = times.iter().filter(|it| it.as_secs() >= 5).count();
+        assert_eq!(lost, usize::from(repositories == 601), "{times:?}");
+        assert_eq!(manager.outage == *now.outage, is_whole, "{repositories}");
+        assert_eq!(manager.outage.is_truncated, !is_whole);
+        assert_eq!(manager.runtime, reporter.runtime);
+    }
 }
