@@ -4,6 +4,7 @@
 //! From then on their names are renewed like those of any held image.
 //!
 //! That costs the cluster one `GET` for each layer, and one for each manifest unless its registry has `public_registry`.
+//! One refusal stands for a private repository. If a client has pulled from it through this node, it is not asked about again.
 
 use std::collections::HashSet;
 use std::io;
@@ -55,6 +56,7 @@ pub(crate) struct RuntimeImageList {
     resolver: Resolver,
     service: ContentService,
     public: ContentStore,
+    private: Option<ContentStore>,
 }
 
 #[derive(Deserialize)]
@@ -83,6 +85,7 @@ impl RuntimeImageList {
             resolver,
             service,
             public: content.public.clone(),
+            private: content.private.as_ref().map(|it| it.store().clone()),
         }
     }
 
@@ -94,14 +97,20 @@ impl RuntimeImageList {
         }
     }
 
-    /// A refusal may be that of an outage, and a repository may turn public. So refused images are asked about again.
+    /// A refusal may be that of an outage, and a repository may turn public. Both are rare, so refused images are asked about
+    /// again after ever longer times.
     async fn ask_about_all(&self) {
         let mut refused = Vec::from_iter(self.labels.iter().cloned());
+        // All nodes then ask for the same image of a repository first, and a seed's one request serves them all.
+        refused.sort();
+        let (mut interval, mut private) = (RENEWAL_INTERVAL, HashSet::new());
         while !refused.is_empty() {
             let (mut labels, mut names) = (std::mem::take(&mut refused), self.names.clone());
             let (began, mut pause) = (Instant::now(), RETRY_BACKOFF.first);
             loop {
-                labels = self.learn_manifests(labels, &mut refused).await;
+                labels = self
+                    .learn_manifests(labels, &mut refused, &mut private)
+                    .await;
                 // A name is asked about only once its image is known to be public.
                 let unanswered = self.learn_names(&names).await;
                 if labels.is_empty() {
@@ -113,7 +122,8 @@ impl RuntimeImageList {
                 sleep(pause).await;
                 pause = RETRY_BACKOFF.after(pause);
             }
-            sleep_until(began + RENEWAL_INTERVAL).await;
+            sleep_until(began + interval).await;
+            interval *= 2;
         }
     }
 
@@ -137,23 +147,42 @@ impl RuntimeImageList {
         })
     }
 
-    /// Returns those that got no answer.
+    /// Returns those that got no answer. `private` has the repositories that were refused as a whole when they were last asked about.
     async fn learn_manifests(
         &self,
         labels: Vec<(Digest, Repository)>,
         refused: &mut Vec<(Digest, Repository)>,
+        private: &mut HashSet<Repository>,
     ) -> Vec<(Digest, Repository)> {
         let mut unanswered = Vec::new();
         let mut public = Vec::new();
+        let (known_private, mut closed) = (self.known_private(private), HashSet::new());
         for (digest, repository) in labels {
+            if known_private.contains(&repository) {
+                continue;
+            }
             let manifest = self.manifest(digest, &repository).await;
             let Some(manifest) = manifest.filter(|it| is_image(&it.bytes)) else {
                 continue;
             };
-            match self.resolver.learn_image(&repository, &manifest).await {
+            if closed.contains(&repository) {
+                refused.push((digest, repository));
+                continue;
+            }
+            let outcome = if private.remove(&repository) {
+                self.resolver.learn_private_image(&repository, &manifest)
+            } else {
+                self.resolver.learn_image(&repository, &manifest)
+            };
+            match outcome.await {
                 LearnImageOutcome::Known => continue,
                 LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
                 LearnImageOutcome::NotPublic => refused.push((digest, repository)),
+                LearnImageOutcome::Private => {
+                    private.insert(repository.clone());
+                    closed.insert(repository.clone());
+                    refused.push((digest, repository));
+                }
                 LearnImageOutcome::Public => {
                     self.service.protect_in_cluster(
                         &repository,
@@ -165,11 +194,11 @@ impl RuntimeImageList {
             sleep(PAUSE).await;
         }
         let (folder, store) = (self.folder.clone(), self.public.clone());
-        let private = tokio::task::spawn_blocking(move || private_blobs(&folder, &store)).await;
-        let Ok(Ok(private)) = private else {
+        let blobs = tokio::task::spawn_blocking(move || private_blobs(&folder, &store)).await;
+        let Ok(Ok(blobs)) = blobs else {
             return [unanswered, public].concat();
         };
-        self.service.set_private_in_runtime(private);
+        self.service.set_private_in_runtime(blobs);
         for (digest, repository) in public {
             if self.prove_blobs(&repository, digest).await == Err(ProofFailure::Unavailable) {
                 unanswered.push((digest, repository));
@@ -177,11 +206,18 @@ impl RuntimeImageList {
             self.confirmed.notify_one();
         }
         // Only now, so that a layer that a public image has too is offered as public.
-        self.not_public
-            .lock()
-            .extend(refused.iter().map(|(_, repository)| repository.clone()));
+        let refused = refused.iter().map(|(_, repository)| repository.clone());
+        self.not_public.lock().extend(refused.chain(known_private));
         self.confirmed.notify_one();
         unanswered
+    }
+
+    /// The repositories that the registry has given to a client's credentials, and refused to anonymous clients.
+    fn known_private(&self, refused: &HashSet<Repository>) -> HashSet<Repository> {
+        let pulled = self.private.iter().flat_map(ContentStore::repository_names);
+        pulled
+            .filter(|it| refused.contains(it) || self.public.withdrawn_at(it, None).is_some())
+            .collect()
     }
 
     /// Proves those blobs of a public manifest that the runtime has. A refused one does not hold up the others.
@@ -228,7 +264,7 @@ impl RuntimeImageList {
             {
                 LearnImageOutcome::Known => continue,
                 LearnImageOutcome::Unanswered => unanswered.push((*digest, name.clone())),
-                LearnImageOutcome::NotPublic => {}
+                LearnImageOutcome::NotPublic | LearnImageOutcome::Private => {}
                 LearnImageOutcome::Public => self.service.protect_in_cluster(
                     &name.repository,
                     &ResolveTarget::Manifest(name.reference.clone()),

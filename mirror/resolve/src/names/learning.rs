@@ -11,7 +11,10 @@ use darner_proto::oci::Manifest;
 use darner_proto::peer::ResolveTarget;
 use futures_util::future::BoxFuture;
 
-use super::{Asker, HeldName, LookupAnswer, RenewalOutcome, Resolver, background_budget, children};
+use super::{
+    Asker, HeldName, LookupAnswer, RefusalKind, RenewalOutcome, Resolver, background_budget,
+    children,
+};
 
 /// The result of a question about an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub enum LearnImageOutcome {
     Public,
     /// The registry refuses the image to anonymous clients, or does not have it.
     NotPublic,
+    /// It refuses them the whole repository.
+    Private,
     /// The registry cannot be reached now; a retry may succeed.
     Unanswered,
 }
@@ -73,6 +78,27 @@ impl Resolver {
             match self.learn(repository, &ResolveTarget::Blob(config)).await {
                 LearnImageOutcome::Public => self.learn_manifest(repository, manifest).await,
                 other => other,
+            }
+        })
+    }
+
+    /// As [`Resolver::learn_image`], in a repository that has been [`LearnImageOutcome::Private`]. It begins with a renewal,
+    /// whose answer a seed shares among all nodes.
+    pub fn learn_private_image<'a>(
+        &'a self,
+        repository: &'a Repository,
+        manifest: &'a RuntimeManifest,
+    ) -> BoxFuture<'a, LearnImageOutcome> {
+        Box::pin(async move {
+            let name = manifest.named(repository, Reference::Digest(manifest.digest));
+            let outcome = if self.has_seeds(repository) {
+                self.repeat_at_seed(&name).await
+            } else {
+                self.renew(&name).await
+            };
+            match outcome.into() {
+                LearnImageOutcome::Public => self.learn_image(repository, manifest).await,
+                _ => LearnImageOutcome::Private,
             }
         })
     }
@@ -154,6 +180,9 @@ impl Resolver {
         {
             LookupAnswer::Found(_) => LearnImageOutcome::Public,
             LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
+            LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository => {
+                LearnImageOutcome::Private
+            }
             LookupAnswer::Refused(_) | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
         }
     }
