@@ -122,6 +122,8 @@ pub(super) enum Disturbance {
     Frozen,
     /// It reaches the registries, and no other member.
     Partitioned,
+    /// It restarts with a certificate that has expired, and its manager is missing.
+    Expired,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -205,6 +207,8 @@ pub(super) enum AgingEvent {
         number: usize,
         keeps_store: bool,
     },
+    /// The member restarts with its certificate and last configuration, and its manager never responds.
+    LoseManager(Member),
     Disturb(Member, Disturbance),
     Recover(Member),
     Pull(DrawnNode, DrawnName, Login),
@@ -226,6 +230,8 @@ pub(super) enum AgingEvent {
     Forecast(DrawnNode),
     /// The node's clients ask for every name for which the model expects something.
     Check(DrawnNode),
+    /// The clients of a node that has no peers ask for what it has pulled, and for what it must withhold.
+    CheckAlone(DrawnNode),
 }
 
 impl DrawnRepository {
@@ -390,6 +396,7 @@ impl fmt::Display for AgingEvent {
                     Member::Seed(*number)
                 )
             }
+            Self::LoseManager(member) => write!(out, "{member} restarts without its manager"),
             Self::Disturb(member, how) => write!(out, "{member} is {how:?}"),
             Self::Recover(member) => write!(out, "{member} recovers"),
             Self::Pull(node, name, login) => write!(out, "{node} pulls {name} {login}"),
@@ -415,6 +422,7 @@ impl fmt::Display for AgingEvent {
             Self::OutageEnds => write!(out, "the outage ends"),
             Self::Forecast(node) => write!(out, "{node} checks the forecast"),
             Self::Check(node) => write!(out, "check {node}"),
+            Self::CheckAlone(node) => write!(out, "check {node} alone"),
         }
     }
 }

@@ -83,6 +83,7 @@ const EPISODES: &[Episode] = &[
     AgingDrawing::replace_node,
     AgingDrawing::restart_member,
     AgingDrawing::replace_seed,
+    AgingDrawing::lose_manager,
 ];
 
 /// What may happen while a registry fails.
@@ -92,6 +93,8 @@ const OUTAGE_EPISODES: &[Episode] = &[
     AgingDrawing::restart_member,
     AgingDrawing::replace_seed,
     AgingDrawing::end_outage_for_a_minute,
+    AgingDrawing::lose_manager,
+    AgingDrawing::check_expired_node,
 ];
 
 #[derive(Debug)]
@@ -333,9 +336,16 @@ impl AgingDrawing {
         let member = self.any_member();
         let stall = Duration::from_millis(self.random.pick(&STALLS_MS));
         let slow = Disturbance::Slow(stall);
-        let how = self
-            .random
-            .pick(&[slow, slow, Disturbance::Frozen, Disturbance::Partitioned]);
+        let absent = [
+            Disturbance::Frozen,
+            Disturbance::Partitioned,
+            Disturbance::Expired,
+        ];
+        let how = if self.random.percent(50) {
+            slow
+        } else {
+            self.random.pick(&absent)
+        };
         self.add(AgingEvent::Disturb(member, how));
         member
     }
@@ -593,6 +603,26 @@ impl AgingDrawing {
         }
         let member = self.any_member();
         self.add(AgingEvent::Restart(vec![member]));
+    }
+
+    fn lose_manager(&mut self) {
+        if self.topology != Topology::WithoutServers {
+            let member = self.any_member();
+            self.add(AgingEvent::LoseManager(member));
+        }
+    }
+
+    /// A small store may have evicted what its node has pulled.
+    fn check_expired_node(&mut self) {
+        let mut nodes = self.model.nodes.clone();
+        nodes.retain(|it| it.runtime != RuntimeKind::DiscardingContainerd);
+        let node = self.random.pick(&nodes);
+        self.add(AgingEvent::Disturb(
+            Member::Mirror(node),
+            Disturbance::Expired,
+        ));
+        self.add(AgingEvent::CheckAlone(node));
+        self.add(AgingEvent::Recover(Member::Mirror(node)));
     }
 
     fn replace_seed(&mut self) {

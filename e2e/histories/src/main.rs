@@ -5,7 +5,8 @@
 //! and must not get. The forecast of `darner images --outage` must agree with both.
 //!
 //! A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each name and holder, seeds included, or three if the tag has moved. Each
-//! refusal may cost a probe. The round that finds a withdrawal may cost more.
+//! refusal may cost a probe. The round that finds a withdrawal may cost more. A private repository costs nothing, or one request if
+//! a runtime had it before its mirror.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -20,6 +21,7 @@ mod client;
 mod event;
 mod forecast;
 mod history;
+mod identity;
 mod model;
 mod nodes;
 mod registry;

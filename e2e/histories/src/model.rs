@@ -59,6 +59,8 @@ pub(super) struct ClusterModel {
     last_named_at: BTreeMap<DrawnImage, Duration>,
     /// Every pull that has succeeded, in order.
     pub(super) pulls: Vec<(DrawnNode, DrawnName)>,
+    /// The repositories of the images that a runtime has pulled without its mirror.
+    before_install: BTreeSet<DrawnRepository>,
     /// The pulls that all seeds have had a part in, since they last lost a store.
     through_seeds: BTreeSet<DrawnName>,
     /// The tags of which the seeds may have an earlier record, or none: they have missed a pull, or lost a store.
@@ -103,6 +105,7 @@ impl ClusterModel {
             first_named_at: BTreeMap::new(),
             last_named_at: BTreeMap::new(),
             pulls: Vec::new(),
+            before_install: BTreeSet::new(),
             through_seeds: BTreeSet::new(),
             unknown_to_seeds: BTreeSet::new(),
             failing_since: None,
@@ -122,6 +125,7 @@ impl ClusterModel {
                 self.nodes.push(node);
                 for image in images {
                     self.pull(node, image.by_tag());
+                    self.before_install.insert(image.repository());
                 }
             }
             AgingEvent::Leave(node) => self.nodes.retain(|other| *other != node),
@@ -161,6 +165,8 @@ impl ClusterModel {
             }
             AgingEvent::Restart(_)
             | AgingEvent::RestartScheduler
+            | AgingEvent::LoseManager(_)
+            | AgingEvent::CheckAlone(_)
             | AgingEvent::ReplaceSeed { .. }
             | AgingEvent::StoreOverflows(_)
             | AgingEvent::Forecast(_)
@@ -372,6 +378,26 @@ impl ClusterModel {
         .collect()
     }
 
+    /// The public names that a node serves without any peer in an outage, since it has pulled them.
+    pub(super) fn served_alone(&self, node: DrawnNode) -> Vec<(DrawnName, Vec<DrawnImage>)> {
+        let pulled = self.pulls.iter().filter(|(by, _)| *by == node);
+        let served = pulled.map(|(_, name)| *name).filter(|name| {
+            let repository = name.repository();
+            // The node alone may know too few projects to tell a missing database from a deletion.
+            let is_plain = |it: OutageKind| it.is_down() && it != OutageKind::DatabaseFails;
+            repository.access == Access::Public
+                && name.image.kind == ImageKind::Ordinary
+                && self.failure(repository).is_some_and(is_plain)
+                && self.is_current(*name)
+                && !self.is_withdrawn(*name)
+        });
+        Vec::from_iter(
+            BTreeSet::from_iter(served)
+                .into_iter()
+                .map(|it| (it, vec![it.image])),
+        )
+    }
+
     /// What such a client gets from the node without the registry's consent.
     pub(super) fn expectations(
         &self,
@@ -447,7 +473,7 @@ impl ClusterModel {
         let is_public = latest.repository().access == Access::Public;
         self.disturbed.values().any(|how| match *how {
             Disturbance::Slow(stall) => are_close || is_public && stall >= NEWER_WITHIN,
-            Disturbance::Frozen | Disturbance::Partitioned => false,
+            Disturbance::Frozen | Disturbance::Partitioned | Disturbance::Expired => false,
         })
     }
 
@@ -497,8 +523,13 @@ impl ClusterModel {
                 limits.remove(&name.repository());
             }
         }
-        // A mirror asks whether containerd's private images have turned public.
-        limits.retain(|repository, _| repository.access == Access::Public);
+        // A node asks only whether a private repository from before its install has turned public.
+        for (repository, limit) in &mut limits {
+            if repository.access != Access::Public {
+                *limit = usize::from(self.before_install.contains(repository));
+            }
+        }
+        limits.retain(|it, _| it.access == Access::Public || self.failing_since.is_none());
         limits
     }
 }

@@ -1,4 +1,5 @@
-//! The members of a simulated cluster, each started as `darner` starts it. They have default settings, and share a cluster key.
+//! The members of a simulated cluster, each started as `darner` starts it. They have default settings, and share a cluster key
+//! unless an event has given them another [identity](crate::identity).
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,9 +17,10 @@ use darner_mirror::server::{MirrorProcess, MirrorServer};
 use darner_proto::id::Role;
 use darner_proto::outage::report::OutageReport;
 use darner_scheduler::server::BoundScheduler;
+use darner_service::clock::now_seconds;
 use darner_service::config::{self, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::{IdentityMetrics, ProcessIdentity};
+use darner_service::identity::{CertificateSource, IdentityMetrics, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
@@ -27,6 +29,7 @@ use tempfile::TempDir;
 use crate::event::{
     Disturbance, DrawnNode, HUB, Member, Opening, REGISTRIES, RuntimeKind, Topology,
 };
+use crate::identity::{CLUSTER_KEY, EXPIRED_AGE_SECONDS, FixedCertificate};
 use crate::runtime::AgingRuntime;
 use crate::simulation::{OutsideServers, Pace, Simulation};
 
@@ -36,13 +39,14 @@ pub(super) const FRONT_END: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LO
 const SCHEDULER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 1));
 const PIECES_PORT: u16 = 4001;
 const SCHEDULER_PORT: u16 = 4002;
-const CLUSTER_KEY: &str = "6f6e6c7920666f722074686520686973746f72696573206f6620612074657374";
 /// The default of `[shutdown] grace`.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Fields are dropped in this order, so the stores are closed before their files are removed.
 pub(super) struct AgingNodes {
     members: BTreeMap<Member, RunningMember>,
+    /// The settings of the members that do not use the cluster key.
+    identities: BTreeMap<Member, String>,
     scheduler: Option<ProcessShutdown>,
     pub(super) simulation: Simulation,
     pub(super) runtimes: BTreeMap<DrawnNode, AgingRuntime>,
@@ -68,6 +72,7 @@ impl AgingNodes {
     ) -> Result<Self> {
         let mut nodes = Self {
             members: BTreeMap::new(),
+            identities: BTreeMap::new(),
             scheduler: None,
             simulation: Simulation::new(servers)?,
             runtimes: BTreeMap::new(),
@@ -110,6 +115,7 @@ impl AgingNodes {
         self.simulation.kill(address);
         if !keeps_store {
             fs::remove_dir_all(self.path(seed))?;
+            self.identities.remove(&seed);
         }
         self.start_at_new_address(seed)
     }
@@ -119,11 +125,35 @@ impl AgingNodes {
             self.simulation.run(shutdown.finish(GRACE));
             self.simulation.kill(SCHEDULER);
         }
-        let text = format!("scheduler.listen = '{SCHEDULER}:{SCHEDULER_PORT}'\n");
+        let text =
+            self.shared_key() + &format!("scheduler.listen = '{SCHEDULER}:{SCHEDULER_PORT}'\n");
         let settings = self.settings(ProcessCommand::Scheduler, "scheduler", &text)?;
         let start = start_scheduler(settings);
         self.scheduler = Some(self.simulation.start("scheduler", SCHEDULER, start)??);
         Ok(())
+    }
+
+    /// Restarts the member with a certificate that no process renews.
+    pub(super) fn fix_certificate(&mut self, member: Member, is_expired: bool) -> Result<()> {
+        let address = self.stop(member)?;
+        let age = if is_expired { EXPIRED_AGE_SECONDS } else { 0 };
+        let certificate = FixedCertificate {
+            id: &member.to_string(),
+            role: role(member),
+            issued_at: self.simulation.run(async { now_seconds() }) - age,
+            data_dir: &self.path(member),
+        };
+        let settings = match self.topology {
+            Topology::WithoutServers => certificate.in_files()?,
+            _ => certificate.of_missing_manager((SCHEDULER, SCHEDULER_PORT).into())?,
+        };
+        self.identities.insert(member, settings);
+        self.start_member(member, address)
+    }
+
+    pub(super) fn renew_certificate(&mut self, member: Member) -> Result<()> {
+        self.identities.remove(&member);
+        self.restart(member)
     }
 
     pub(super) fn disturb(&mut self, member: Member, how: Option<Disturbance>) {
@@ -131,7 +161,7 @@ impl AgingNodes {
         let pace = match how {
             Some(Disturbance::Slow(stall)) => Pace::Slow(stall),
             Some(Disturbance::Frozen) => Pace::Frozen,
-            Some(Disturbance::Partitioned) | None => Pace::Normal,
+            Some(Disturbance::Partitioned | Disturbance::Expired) | None => Pace::Normal,
         };
         self.simulation.set_pace(address, pace);
         let is_partitioned = how == Some(Disturbance::Partitioned);
@@ -209,7 +239,8 @@ impl AgingNodes {
     }
 
     fn member_settings(&self, member: Member, address: IpAddr) -> Result<String> {
-        let mut text = String::new();
+        let identity = self.identities.get(&member);
+        let mut text = identity.cloned().unwrap_or_else(|| self.shared_key());
         writeln!(text, "mirror.role = '{}'", role(member))?;
         writeln!(text, "registry.listen = '{FRONT_END}'")?;
         writeln!(text, "pieces.listen = '{address}:{PIECES_PORT}'")?;
@@ -221,7 +252,7 @@ impl AgingNodes {
             let others = Vec::from_iter(others.map(|it| format!("{}:{PIECES_PORT}", it.address)));
             writeln!(text, "gossip = {{ enabled = true, join = {others:?} }}")?;
             writeln!(text, "scheduler.listen = '{address}:{SCHEDULER_PORT}'")?;
-        } else {
+        } else if identity.is_none() {
             writeln!(
                 text,
                 "scheduler.addresses = ['https://{SCHEDULER}:{SCHEDULER_PORT}']"
@@ -249,11 +280,17 @@ impl AgingNodes {
         Ok(text)
     }
 
+    fn shared_key(&self) -> String {
+        format!(
+            "identity.cluster_key_file = {:?}\n",
+            self.path("cluster.key")
+        )
+    }
+
     fn settings(&self, command: ProcessCommand, name: &str, text: &str) -> Result<Settings> {
-        let (data, key) = (self.path(name), self.path("cluster.key"));
+        let data = self.path(name);
         let file = self.path(format!("{name}.toml"));
-        let common =
-            format!("data_dir = {data:?}\nnode.id = '{name}'\nidentity.cluster_key_file = {key:?}");
+        let common = format!("data_dir = {data:?}\nnode.id = '{name}'");
         fs::write(&file, format!("{common}\n{text}"))?;
         let sources = Sources {
             file: Some(file),
@@ -282,7 +319,8 @@ async fn start_scheduler(settings: Settings) -> Result<ProcessShutdown> {
 async fn start_mirror(settings: Settings) -> Result<RunningMember> {
     let (metrics, health, shutdown): (_, ProcessHealth, _) = Default::default();
     let (counted, role) = (IdentityMetrics::new(&metrics), settings.mirror.role);
-    let identity = ProcessIdentity::open(&settings, role, &counted, &shutdown).await?;
+    let source = CertificateSource::new(&settings, role, None)?;
+    let identity = source.start(&counted, &health, &shutdown).await?;
     if settings.gossip.enabled {
         BoundScheduler::bind_embedded(&settings, &metrics, &health, identity.clone(), &shutdown)
             .await?

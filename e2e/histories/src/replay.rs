@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 
 use crate::check::{NodeClients, Violation};
 use crate::event::{
-    AgingEvent, DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind, Login, Member,
-    Opening, Outage, OutageKind, REGISTRIES, Topology, Withdrawal,
+    Access, AgingEvent, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind,
+    Login, Member, Opening, Outage, OutageKind, REGISTRIES, Topology, Withdrawal,
 };
 use crate::forecast;
 use crate::model::{ClusterModel, Expectation};
@@ -65,6 +65,12 @@ impl HistoryReplay {
     pub(super) fn apply(&mut self, event: &AgingEvent) -> Result<Vec<Violation>> {
         let limits = self.model.renewal_limits();
         let rejoined_within = self.rejoined_within();
+        let was_expired = |member| self.model.disturbed.get(&member) == Some(&Disturbance::Expired);
+        if let AgingEvent::Recover(member) = *event
+            && was_expired(member)
+        {
+            self.nodes.renew_certificate(member)?;
+        }
         self.record(event);
         match *event {
             AgingEvent::Push(image) => self.push(image)?,
@@ -80,6 +86,13 @@ impl HistoryReplay {
                 keeps_store,
             } => {
                 self.change_members(|it| it.replace_seed(Member::Seed(number), keeps_store))?;
+            }
+            AgingEvent::LoseManager(member) => {
+                self.change_members(|it| it.fix_certificate(member, false))?;
+            }
+            AgingEvent::Disturb(member, Disturbance::Expired) => {
+                self.settle();
+                self.change_members(|it| it.fix_certificate(member, true))?;
             }
             AgingEvent::Disturb(member, how) => {
                 self.settle();
@@ -126,6 +139,10 @@ impl HistoryReplay {
             AgingEvent::Check(node) => {
                 self.settle();
                 return Ok(self.check(node));
+            }
+            AgingEvent::CheckAlone(node) => {
+                self.settle();
+                return Ok(self.check_alone(node));
             }
         }
         Ok(Vec::new())
@@ -283,7 +300,7 @@ impl HistoryReplay {
         let mut violations = Vec::new();
         for (repository, max_heads) in limits {
             let mut requests = self.registries.requests_about(*repository);
-            requests.retain(|it| it.is_manifest());
+            requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
             let (heads, gets): (Vec<_>, Vec<_>) = requests.iter().partition(|it| it.is_head());
             let mut add = |text| violations.push(Violation::in_repository(*repository, text));
             for get in gets {
@@ -342,6 +359,24 @@ impl HistoryReplay {
             .map(|(name, error)| Violation::of_name(name, format!("a wrong yes: {error:#}")));
         violations.extend(wrong);
         Ok(violations)
+    }
+
+    fn check_alone(&mut self, node: DrawnNode) -> Vec<Violation> {
+        let model = &self.model;
+        let names = model.pulls.iter().map(|(_, name)| *name);
+        let closed = BTreeSet::from_iter(names.filter(|it| model.is_closed(node, it.repository())));
+        let (served, closed) = (model.served_alone(node), Vec::from_iter(closed));
+        let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
+        let (failures, mut violations) = self.nodes.simulation.run(async {
+            tokio::join!(
+                clients.pull_all(&served, Login::Anonymous),
+                clients.check_closed(model, &closed)
+            )
+        });
+        let failures = failures.into_iter();
+        violations
+            .extend(failures.map(|(name, error)| Violation::of_name(name, format!("{error:#}"))));
+        violations
     }
 
     fn check(&mut self, node: DrawnNode) -> Vec<Violation> {
