@@ -109,11 +109,22 @@ fn mirrors_pass_on_a_private_image_and_tell_seeds_and_schedulers_nothing() {
         }
 
         // A restarted holder has no credential, and derives the keys from its own bytes.
-        for mirror in &mut cluster.mirrors[..3] {
+        for mirror in &mut cluster.mirrors[1..3] {
             mirror.stop().await?;
         }
+        let scheduler = &cluster.scheduler;
+        let holdings = async |nodes| {
+            darner_e2e::cluster::wait_for_nodes(scheduler, nodes).await?;
+            scheduler.metrics().await?.require("darner_scheduler_holdings")
+        };
+        let before = holdings(3).await?;
+        cluster.mirrors[0].stop().await?;
+        ensure!(holdings(2).await? < before);
         cluster.mirrors[0].restart().await?;
-        darner_e2e::cluster::wait_for_nodes(&cluster.scheduler, 3).await?;
+        wait::until("the holder to announce its layers again", async || {
+            holdings(3).await.ok().filter(|now| *now >= before)
+        })
+        .await?;
         clients[3].pull(image).await?;
         upstream.check_read_once(image)?;
 
