@@ -39,7 +39,8 @@ def copy_with_tests(place: Path) -> Path:
 
 
 def common_metadata_is_everywhere() -> None:
-    for name, document in render(f"--values={HERE}/everything.yaml", USUAL, "--set=extraObjects=null").items():
+    flags = (f"--values={HERE}/everything.yaml", USUAL, "--set=extraObjects=null,defaultUpstream=docker.io")
+    for name, document in render(*flags).items():
         for part in (document, document.get("spec", {}).get("template", document)):
             assert part["metadata"]["labels"]["app.kubernetes.io/part-of"] == "delivery", name
             assert part["metadata"]["annotations"]["example.com/owner"] == "platform", name
@@ -165,9 +166,15 @@ def nested_keys_equal_dotted_keys() -> None:
             values += [f"manager.files.manager{dot}{setting}.{it}" for it in ("secret=s", "key=k")]
         return render("--set=startupTaint.enabled=true,manager.replicas=2", f"--set={','.join(values)}")
 
-    scalars = ["a.b.c=50MB/s", "a.empty=", "a.large=9007199254740993", "a.off=false", "a.zero=0"]
-    typed = [*scalars, "b.numbers={1,2}", "b.texts={x,y}"]
-    expected = [f"--set={it}" for it in (*scalars, 'b.numbers=["1","2"]', 'b.texts=["x","y"]')]
+    scalars = [
+        "limits.upload=9007199254740993",
+        "node.labels.empty=",
+        "node.labels.speed=50MB/s",
+        "registry.tls=false",
+        "store.keep_free=0",
+    ]
+    typed = [*scalars, "oidc.admin_groups={1,2}", "oidc.scopes={x,y}"]
+    expected = sorted(f"--set={it}" for it in (*scalars, 'oidc.admin_groups=["1","2"]', 'oidc.scopes=["x","y"]'))
     nested = with_dot(".")
     assert nested == with_dot(r"\.")
     for role, kind in ROLES.items():

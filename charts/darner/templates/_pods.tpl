@@ -189,11 +189,17 @@ seccompProfile: { type: RuntimeDefault }
 {{- end }}
 {{- end }}
 
-{{/* The `env` of a role's process. The third item is the YAML of the variables that only this role has. */}}
+{{/* The `env` of a role's process. */}}
 {{- define "darner.environment" -}}
-{{- $all := print (index . 2) "\n" (include "darner.commonVariables" .) "\n" | fromYamlArray -}}
+{{- $all := include "darner.roleVariables" . | fromYamlArray -}}
 {{ include "darner.keyedList" (list (index . 0) $all "darner.uniqueVariables") }}
 {{- end }}
+
+{{/* All variables of a role, in YAML. A name may occur twice. */}}
+{{- define "darner.roleVariables" -}}
+{{ if ne (index . 1) "controller" }}{{ include (printf "darner.%sVariables" (index . 1)) (index . 0) }}{{ end }}
+{{ include "darner.commonVariables" . }}
+{{ end }}
 
 {{/* What each process is told of its node, and then the values' own variables. */}}
 {{- define "darner.commonVariables" -}}

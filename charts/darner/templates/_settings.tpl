@@ -1,4 +1,5 @@
-{{/* The config file of a role. What differs between pods comes from their environment. Call with (list . "role"). */}}
+{{/* The config file of a role. What differs between pods comes from their environment. darner.readFile needs each value on
+     one line, in a form that is also JSON. Call with (list . "role"). */}}
 {{- define "darner.settings" -}}
 {{- $root := index . 0 -}}
 {{- $role := index . 1 -}}
@@ -200,10 +201,10 @@ keep_free = {{ $values.keepFree | toString | trimSuffix "%" | trim | int }}
 capacity = {{ include "darner.capacity" . | quote }}
 {{- end }}
 
-{{/* The bytes in a size that the schema has accepted. */}}
+{{/* The bytes in a valid size. */}}
 {{- define "darner.bytes" -}}
-{{- $units := dict "k" 1e3 "m" 1e6 "g" 1e9 "t" 1e12 "ki" 0x1p10 "mi" 0x1p20 "gi" 0x1p30 "ti" 0x1p40 -}}
-{{ mulf (regexFind "[0-9.]+" .) (lower . | regexFind "[kmgt]i?" | get $units | default 1) | int64 }}
+{{- $units := dict "k" 1e3 "m" 1e6 "g" 1e9 "t" 1e12 "p" 1e15 "e" 1e18 "ki" 0x1p10 "mi" 0x1p20 "gi" 0x1p30 "ti" 0x1p40 "pi" 0x1p50 "ei" 0x1p60 -}}
+{{ mulf (regexFind "[0-9.]+" .) (lower . | regexFind "[kmgtpe]i?" | get $units | default 1) | minf 9e18 | int64 }}
 {{- end }}
 
 {{/* Registries. Passwords and certificates are files: see darner.upstreamFiles. */}}
@@ -213,7 +214,6 @@ default_upstream = {{ .Values.defaultUpstream | quote }}
 {{- if eq (toString .Values.unnamedRegistries) "false" }}
 unnamed_registries = false
 {{- end }}
-{{- include "darner.checkOutageValues" . }}
 {{- with .Values.openInOutage }}
 open_in_outage = {{ toJson . }}
 {{- end }}
@@ -264,20 +264,6 @@ password_file = "/etc/darner-upstreams/{{ $index }}/password"
 - secret:
     name: {{ .keySecret | required "relay.keySecret must name a Secret with relay.key: see docs/how-to/edge-sites.md" | quote }}
     items: [{ key: relay.key, path: relay.key }]
-{{- end }}
-{{- end }}
-{{- end }}
-
-{{/* These values are often set during an outage, when a mirror that cannot start does the most harm. So Helm refuses the usual mistakes. */}}
-{{- define "darner.checkOutageValues" -}}
-{{- range .Values.openInOutage }}
-{{- if not (regexMatch `^(\*|(\*|localhost|[^/\s]*[.:][^/\s]+)(/[a-z0-9*._-]+)+)$` .) }}
-{{- fail (printf "openInOutage has %q: write a registry and a repository in lower case and without a tag, such as docker.io/team/app or harbor.example/*" .) }}
-{{- end }}
-{{- end }}
-{{- range .Values.assumeDown }}
-{{- if regexMatch `[/*\s]` . }}
-{{- fail (printf "assumeDown has %q: write only the name of one registry, such as harbor.example" .) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -16,7 +16,7 @@ spec:
       {{- include "darner.podSpec" (list . "controller") | nindent 6 }}
       containers:
         - {{- include "darner.container" (list . "controller") | nindent 10 }}
-          env: {{- include "darner.environment" (list . "controller" "") | nindent 12 }}
+          env: {{- include "darner.environment" (list . "controller") | nindent 12 }}
           ports:
             - { name: metrics, containerPort: 7433 }
       volumes:

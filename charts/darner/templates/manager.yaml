@@ -34,7 +34,7 @@ spec:
       {{- include "darner.podSpec" (list . "manager") | nindent 6 }}
       containers:
         - {{- include "darner.container" (list . "manager") | nindent 10 }}
-          env: {{- include "darner.environment" (list . "manager" (include "darner.managerVariables" .)) | nindent 12 }}
+          env: {{- include "darner.environment" (list . "manager") | nindent 12 }}
           ports:
             - { name: manager, containerPort: 7423 }
             - { name: api, containerPort: 7424 }

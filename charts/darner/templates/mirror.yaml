@@ -172,7 +172,7 @@ spec:
             {{- end }}
       containers:
         - {{- include "darner.container" (list . "mirror") | nindent 10 }}
-          env: {{- include "darner.environment" (list . "mirror" (include "darner.mirrorVariables" .)) | nindent 12 }}
+          env: {{- include "darner.environment" (list . "mirror") | nindent 12 }}
           ports:
             - { name: pieces, containerPort: {{ .Values.mirror.piecesPort }}, hostPort: {{ .Values.mirror.piecesPort }} }
             - { name: metrics, containerPort: {{ .Values.mirror.adminPort }}, hostPort: {{ .Values.mirror.adminPort }} }

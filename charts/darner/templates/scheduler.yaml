@@ -29,7 +29,7 @@ spec:
       {{- include "darner.podSpec" (list . "scheduler") | nindent 6 }}
       containers:
         - {{- include "darner.container" (list . "scheduler") | nindent 10 }}
-          env: {{- include "darner.environment" (list . "scheduler" (include "darner.schedulerVariables" .)) | nindent 12 }}
+          env: {{- include "darner.environment" (list . "scheduler") | nindent 12 }}
           ports:
             - { name: scheduler, containerPort: 7422 }
             - { name: metrics, containerPort: 7431 }

@@ -37,7 +37,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - {{- include "darner.container" (list . "seed") | nindent 10 }}
-          env: {{- include "darner.environment" (list . "seed" (include "darner.seedVariables" .)) | nindent 12 }}
+          env: {{- include "darner.environment" (list . "seed") | nindent 12 }}
           ports:
             - { name: pieces, containerPort: 7421 }
             - { name: metrics, containerPort: 7430 }

@@ -1,6 +1,7 @@
 {{- if and .Values.withoutServers.enabled (or .Values.pins (.Values.unpack).enabled) }}
 {{- fail "pins and unpack.enabled need the manager, which withoutServers.enabled leaves out" }}
 {{- end -}}
+{{- include "darner.checkSettings" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,4 +1,4 @@
-# refused: --set log.filter: 
+# refused: scheduler.settings.log.filter has "=="
 scheduler:
   settings:
     log.filter: "=="

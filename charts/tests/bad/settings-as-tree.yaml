@@ -1,4 +1,4 @@
-# refused: --set limits.uplaod: no such setting; did you mean
+# refused: seed.settings.limits.uplaod is no setting
 seed:
   settings:
     limits: { uplaod: 50MiB }

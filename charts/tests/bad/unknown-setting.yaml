@@ -1,4 +1,4 @@
-# refused: --set limits.uplaod: no such setting; did you mean
+# refused: mirror.settings.limits.uplaod is no setting
 mirror:
   settings:
     limits.uplaod: 50MiB

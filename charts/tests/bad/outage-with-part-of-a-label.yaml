@@ -1,0 +1,2 @@
+# refused: a * stands for a whole label
+openInOutage: ["harbor-*.corp.example/*"]

@@ -1,0 +1,3 @@
+# refused: mirror.piecesPort and mirror.adminPort both use port 7421
+mirror:
+  adminPort: 7421
