@@ -189,10 +189,9 @@ def test(cluster):
 @scene
 def rollback(cluster):
     """After a wrong image tag and a wrong setting, `helm rollback` restores all pods."""
-    roles = ("manager", "scheduler", "seed", "mirror")
     wrong = {
         "a wrong tag": ("ImagePull", ["--set", "image.tag=none"]),
-        "a wrong setting": ("CrashLoop", [f"--set={role}.settings.log\\.filter===" for role in roles]),
+        "a wrong setting": ("CrashLoop", ["--set=manager.settings.manager\\.seal_key_file=/missing"]),
     }
     for what, (status, values) in wrong.items():
         with Pulls(f"{what}, and helm rollback", cluster.nodes):
