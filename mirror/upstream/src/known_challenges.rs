@@ -85,6 +85,7 @@ impl KnownChallenges {
 
 impl Endpoint {
     /// Remembers whether the registry challenges a request for a manifest, until it names another token service.
+    /// Harbor and Gitea refuse a token with a Basic challenge, although their token service stays the same.
     pub(super) async fn record_challenge(
         &self,
         repository: &str,
@@ -94,7 +95,8 @@ impl Endpoint {
     ) {
         if !had_credentials {
             self.challenges.record(repository, status, headers).await;
-        } else if let Ok(Some(named)) = Challenge::of(&self.transport.origin, headers)
+        } else if let Ok(Some(named @ Challenge::Bearer(_))) =
+            Challenge::of(&self.transport.origin, headers)
             && let Some(known @ Challenge::Bearer(_)) = self.known_challenge(repository).await
             && !known.has_service_of(&named)
         {

@@ -78,11 +78,12 @@ impl RegistryToken {
     }
 
     /// Whether a refusal with this challenge is final, because the next anonymous token would be no different.
+    /// A Basic challenge, with which Harbor and Gitea refuse a token, names no other token.
     pub(super) fn is_new_for(&self, challenge: Option<&Challenge>) -> bool {
         self.access == Access::Anonymous
             && !self.was_accepted.load(Ordering::Relaxed)
             && self.issued_at.elapsed() < NEW_FOR
-            && challenge.is_none_or(|challenge| self.challenge.covers(challenge))
+            && challenge.is_none_or(|it| *it == Challenge::Basic || self.challenge.covers(it))
     }
 }
 
