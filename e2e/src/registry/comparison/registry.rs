@@ -18,6 +18,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use super::harbor;
 use super::image::{MANIFEST_TYPE, SimulatedImage, is_layer};
 use super::state::{AuthScheme, ContentRequest, RegistryOutage, RegistryState, Requester, Wanted};
 
@@ -262,7 +263,11 @@ impl SharedRegistry {
         let Some(shown) = entry.authorization.as_ref().filter(|_| has_accounts) else {
             return Requester::NoCredential;
         };
-        let account = if state.scheme == AuthScheme::Passwords || entry.is_for_token {
+        let is_password = match state.scheme {
+            AuthScheme::Harbor => shown.starts_with("Basic "),
+            scheme => scheme == AuthScheme::Passwords || entry.is_for_token,
+        };
+        let account = if is_password {
             ACCOUNTS.into_iter().find(|one| basic(one) == *shown)
         } else {
             match self.tokens.lock().get(shown) {
@@ -270,11 +275,12 @@ impl SharedRegistry {
                     return Requester::AnonymousToken;
                 }
                 Some((account, scope)) if *scope == entry.repository => *account,
-                _ => None,
+                Some(_) => return Requester::Invalid,
+                None => None,
             }
         };
         let account = account.filter(|account| !state.revoked.contains(account));
-        account.map_or(Requester::Invalid, Requester::Account)
+        account.map_or(state.unverified_requester(), Requester::Account)
     }
 
     fn respond(
@@ -300,14 +306,21 @@ impl SharedRegistry {
             }
             _ => {}
         }
+        let is_harbor = state.scheme == AuthScheme::Harbor;
         if entry.is_for_token {
-            return self.issue_token(entry);
+            let refusal = harbor::token_refusal(&received.method, entry).filter(|_| is_harbor);
+            return refusal.unwrap_or_else(|| self.issue_token(entry));
         }
         let Some(request) = entry.request.clone() else {
-            if state.scheme == AuthScheme::None || entry.requester != Requester::NoCredential {
+            let is_accepted = match state.scheme {
+                AuthScheme::None => true,
+                AuthScheme::Harbor => harbor::is_authenticated(entry.requester),
+                _ => entry.requester != Requester::NoCredential,
+            };
+            if is_accepted {
                 return MockResponse::new(200, "{}");
             }
-            let challenge = challenge(state.scheme, entry, realm);
+            let challenge = challenge(&state, entry, realm);
             return MockResponse::new(401, "").with("www-authenticate", challenge);
         };
         if state.is_throttled(entry.requester, &request) {
@@ -316,9 +329,14 @@ impl SharedRegistry {
         let (digest, bytes) = match state.verdict(entry.requester, &request) {
             Ok(content) => content,
             Err(refusal) => {
-                let response = error(refusal.status, refusal.code, refusal.reason);
+                let code = if is_harbor {
+                    harbor::error_code(refusal)
+                } else {
+                    refusal.code
+                };
+                let response = error(refusal.status, code, refusal.reason);
                 return match refusal.status {
-                    401 => response.with("www-authenticate", challenge(state.scheme, entry, realm)),
+                    401 => response.with("www-authenticate", challenge(&state, entry, realm)),
                     _ => response,
                 };
             }
@@ -390,9 +408,12 @@ impl SharedRegistry {
     }
 }
 
-fn challenge(scheme: AuthScheme, entry: &RegistryLogEntry, realm: &str) -> String {
-    if scheme == AuthScheme::Passwords {
+fn challenge(state: &RegistryState, entry: &RegistryLogEntry, realm: &str) -> String {
+    if state.scheme == AuthScheme::Passwords {
         return "Basic realm=\"simulated\"".to_owned();
+    }
+    if state.scheme == AuthScheme::Harbor && entry.authorization.is_some() {
+        return harbor::challenge(state, &entry.repository).to_owned();
     }
     let scope = match entry.repository.as_str() {
         "" => String::new(),

@@ -10,7 +10,7 @@ use http::{Method, header};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::registry::{SENDER, SimulatedRegistry, basic, is_outage};
+use super::registry::{SENDER, SimulatedRegistry, basic, is_outage, password};
 use super::state::{ContentRequest, Wanted};
 use crate::clients::http::ACCEPT;
 use crate::darner::Darner;
@@ -305,7 +305,7 @@ impl SimulatedRuntime {
             let challenge = match (status, challenge) {
                 _ if reply.statuses.len() == tries => return Ok(()),
                 (429, _) => continue,
-                (401, Some(challenge)) => challenge,
+                (401, Some(challenge)) if !challenge.is_empty() => challenge,
                 _ => return Ok(()),
             };
             if challenge.starts_with("Basic") {
@@ -350,18 +350,37 @@ impl SimulatedRuntime {
         let realm = challenge.split("realm=\"").nth(1);
         let realm = realm.and_then(|rest| rest.split('"').next());
         let realm = realm.with_context(|| format!("no realm in {challenge}"))?;
-        let url = format!("{realm}?service=simulated&scope=repository:{repository}:pull");
-        let mut builder = self.http.get(url).header(SENDER, self.sender);
-        if let Some(account) = self.account {
-            builder = builder.header(header::AUTHORIZATION, basic(account));
-        }
-        let response = builder.send().await?;
+        let fields = format!("service=simulated&scope=repository:{repository}:pull");
+        let response = match self.post_for_token(realm, &fields).await? {
+            Some(response) => response,
+            None => {
+                let mut builder = self.http.get(format!("{realm}?{fields}"));
+                if let Some(account) = self.account {
+                    builder = builder.header(header::AUTHORIZATION, basic(account));
+                }
+                builder.header(SENDER, self.sender).send().await?
+            }
+        };
         if response.status() != 200 {
             return Ok(Err(response.status().as_u16()));
         }
         let body: Value = serde_json::from_slice(&response.bytes().await?)?;
         let token = body["token"].as_str().context("no token")?;
         Ok(Ok(format!("Bearer {token}")))
+    }
+
+    /// containerd first posts its password, as in OAuth 2. None if the runtime uses `GET` instead, or falls back to it.
+    async fn post_for_token(&self, realm: &str, fields: &str) -> Result<Option<reqwest::Response>> {
+        let (Some(account), RuntimeStyle::Containerd) = (self.account, self.style) else {
+            return Ok(None);
+        };
+        let password = password(account);
+        let form = format!("{fields}&grant_type=password&username={account}&password={password}");
+        let builder = self.http.post(realm).header(SENDER, self.sender);
+        let builder = builder.header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let response = builder.body(form).send().await?;
+        let falls_back = matches!(response.status().as_u16(), 400 | 401 | 404 | 405);
+        Ok((!falls_back).then_some(response))
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use http::Method;
 
+use super::harbor;
 use super::image::SimulatedImage;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -19,6 +20,8 @@ pub enum AuthScheme {
     #[default]
     Tokens,
     Passwords,
+    /// Tokens or passwords, with Harbor's responses. Needs the defaults of `challenges_all` and `denial`.
+    Harbor,
 }
 
 /// How the verdict for `HEAD` differs from that for `GET`.
@@ -291,10 +294,18 @@ impl RegistryState {
     pub fn requester(&self, account: Option<&'static str>, repository: &str) -> Requester {
         match account {
             _ if !self.challenges(repository) => Requester::NoCredential,
-            Some(account) if self.revoked.contains(account) => Requester::Invalid,
+            Some(account) if self.revoked.contains(account) => self.unverified_requester(),
             Some(account) => Requester::Account(account),
-            None if self.scheme == AuthScheme::Tokens => Requester::AnonymousToken,
-            None => Requester::NoCredential,
+            None if self.scheme == AuthScheme::Passwords => Requester::NoCredential,
+            None => Requester::AnonymousToken,
+        }
+    }
+
+    /// How the registry sees a revoked or unknown credential.
+    pub(super) fn unverified_requester(&self) -> Requester {
+        match self.scheme {
+            AuthScheme::Harbor => harbor::UNVERIFIED,
+            _ => Requester::Invalid,
         }
     }
 

@@ -3,6 +3,7 @@
 //! bounds how often the judge excuses a difference.
 //!
 //! `DARNER_RANDOM_RUNS` is the number of seeds. `DARNER_RANDOM_SEED` runs one seed alone, and prints all of its pulls.
+//! Each run adds seeds from [`FIRST_HARBOR_SEED`] on, whose registries respond as Harbor does.
 //!
 //! A pull may cost the registry no more requests than the direct pull, plus the cluster's one read of each layer, plus
 //! these:
@@ -40,10 +41,14 @@ use http::Method;
 use tokio::time::Instant;
 
 use exceptions::{ExceptionCounts, RuleException};
-use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STABLE};
+use history::{
+    DrawnHistory, DrawnPull, FIRST_HARBOR_SEED, HistoryEvent, PARTS, RegistryChange, STABLE,
+};
 use judge::{ComparedPull, ComparedStep, DELIVERY, GRANT_LIFETIME, PullJudge, Violation};
 
 const DEFAULT_RUNS: u64 = 24;
+/// A long run has one seed with a Harbor for every eight other seeds.
+const MIN_HARBOR_RUNS: u64 = 12;
 /// Each has found a fault, and is part of every run.
 const TELLING_SEEDS: [u64; 9] = [206, 226, 246, 317, 365, 547, 588, 600, 676];
 /// Each seed belongs to one of these, by its remainder.
@@ -100,6 +105,8 @@ fn compare(remainder: usize) -> Result<()> {
     let replayed = machine::number_setting("DARNER_RANDOM_SEED")?;
     let runs = machine::number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(DEFAULT_RUNS);
     let drawn = (0..runs).chain(TELLING_SEEDS.into_iter().filter(|seed| *seed >= runs));
+    let harbor_runs = MIN_HARBOR_RUNS.max(runs / 8);
+    let drawn = drawn.chain(FIRST_HARBOR_SEED..FIRST_HARBOR_SEED + harbor_runs);
     let mut seeds: Vec<_> = replayed.map_or_else(|| drawn.collect(), |seed| vec![seed]);
     seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);
     // A long run goes on after a failure, so that it shows all of them.
@@ -243,9 +250,13 @@ impl SeedRun {
 
     async fn play_pull(&mut self, pull: &DrawnPull, mirrors: &[Darner]) -> Result<()> {
         let mirror = &mirrors[pull.mirror];
-        let exceptions = self.compare_pull(pull, mirror, false).await?;
+        let mut exceptions = self.compare_pull(pull, mirror, false).await?;
         if exceptions.contains(&RuleException::Learning) {
             self.compare_pull(pull, mirror, true).await?;
+        }
+        // Runtimes retry after each of Harbor's Basic challenges, so there the history decides this share, and no node does.
+        if self.history.seed >= FIRST_HARBOR_SEED {
+            exceptions.remove(&RuleException::RepeatsAfter401);
         }
         self.counts.add_pull(&exceptions);
         Ok(())

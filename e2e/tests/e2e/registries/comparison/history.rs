@@ -17,6 +17,10 @@ const PUBLIC: &str = "public/app";
 const VIRTUAL: &str = "all/app";
 const TEAM: &str = "team/app";
 const OTHER_TEAM: &str = "other/app";
+/// In a project that does not exist.
+const UNKNOWN: &str = "unknown/app";
+/// This seed and all later ones draw a Harbor.
+pub(super) const FIRST_HARBOR_SEED: u64 = 1_000_000;
 /// A node restarts between two parts of a history.
 pub(super) const PARTS: usize = 3;
 /// Large enough to be shared if it is private.
@@ -180,8 +184,13 @@ pub(super) struct DrawnHistory {
 impl DrawnHistory {
     pub(super) fn draw(seed: u64, mirrors: usize) -> Self {
         let mut random = SeededRandom::new("comparison", seed);
-        let subject = SUBJECTS[seed as usize % SUBJECTS.len()];
-        let (state, public_registry) = draw_registry(&mut random, subject);
+        let is_harbor = seed >= FIRST_HARBOR_SEED;
+        let subject = match SUBJECTS[seed as usize % SUBJECTS.len()] {
+            // Harbor has no virtual repositories.
+            HistorySubject::Views if is_harbor => HistorySubject::Anything,
+            subject => subject,
+        };
+        let (state, public_registry) = draw_registry(&mut random, subject, is_harbor);
         let mut repositories = vec![PUBLIC, TEAM, TEAM, OTHER_TEAM];
         if state.repositories.contains_key(VIRTUAL) {
             repositories.extend([VIRTUAL, PUBLIC]);
@@ -209,6 +218,9 @@ impl DrawnHistory {
             for number in 0..events {
                 if number == sequence_at {
                     part.extend(drawing.sequence());
+                    if is_harbor {
+                        part.push(drawing.pull_from_unknown_project());
+                    }
                 }
                 part.push(drawing.event());
             }
@@ -259,9 +271,14 @@ impl DrawnHistory {
 }
 
 /// Also returns whether the nodes have `public_registry`.
-fn draw_registry(random: &mut SeededRandom, subject: HistorySubject) -> (RegistryState, bool) {
+fn draw_registry(
+    random: &mut SeededRandom,
+    subject: HistorySubject,
+    is_harbor: bool,
+) -> (RegistryState, bool) {
     use AuthScheme::{Passwords, Tokens};
     let scheme = match subject {
+        _ if is_harbor => AuthScheme::Harbor,
         HistorySubject::Views | HistorySubject::AnonymousQuota => Tokens,
         HistorySubject::Tenants => random.pick(&[Tokens, Passwords]),
         HistorySubject::Deletions => random.pick(&[Tokens, Passwords, Passwords, Passwords]),
@@ -297,6 +314,17 @@ fn draw_registry(random: &mut SeededRandom, subject: HistorySubject) -> (Registr
             HeadVerdict::AcceptsAnyAccount,
         ]);
     }
+    if is_harbor {
+        state = RegistryState {
+            scheme,
+            head: random.pick(&[
+                HeadVerdict::AsGet,
+                HeadVerdict::AsGet,
+                HeadVerdict::MissesBlobs,
+            ]),
+            ..RegistryState::default()
+        };
+    }
     // The operator must not set it for a registry that has a virtual repository, or nothing for anonymous clients.
     let public_registry = subject != HistorySubject::Views
         && !(scheme == Passwords && state.challenges_all)
@@ -308,7 +336,7 @@ fn draw_registry(random: &mut SeededRandom, subject: HistorySubject) -> (Registr
     state.repository(PUBLIC).readers.insert("alice");
     state.repository(TEAM).readers.extend(["alice", "carol"]);
     state.repository(OTHER_TEAM).readers.insert("bob");
-    if scheme != AuthScheme::None && !public_registry {
+    if scheme != AuthScheme::None && !public_registry && !is_harbor {
         state.repository(VIRTUAL).is_public = true;
         state.repository(VIRTUAL).readers.extend(["alice", "carol"]);
     }
@@ -550,6 +578,16 @@ impl HistoryDrawing {
             _ => {}
         }
         pull
+    }
+
+    /// Harbor refuses this pull as it refuses all pulls when its database is down. A node must not take it for an outage.
+    fn pull_from_unknown_project(&mut self) -> HistoryEvent {
+        HistoryEvent::Pull(DrawnPull {
+            repository: UNKNOWN,
+            name: Wanted::tag("v1"),
+            instead: None,
+            ..self.pull()
+        })
     }
 
     /// Makes the client ask for a part of any image of the preferred repository.

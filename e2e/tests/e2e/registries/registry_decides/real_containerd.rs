@@ -15,6 +15,8 @@ use super::{
     ALICE, PRIVATE, PUBLIC, TAG, VIRTUAL, all_requests, fill_virtual, image, mirror_of, registry,
 };
 
+const REVOKED: Option<&str> = Some("carol");
+
 async fn containerd_with(
     scene: &Scene,
     mirror: &Darner,
@@ -124,13 +126,22 @@ fn the_simulated_runtime_sends_the_requests_of_containerd() {
             (AuthScheme::Passwords, ALICE, PRIVATE),
             (AuthScheme::Passwords, Some("bob"), PRIVATE),
             (AuthScheme::Passwords, None, PRIVATE),
+            (AuthScheme::Tokens, REVOKED, PRIVATE),
+            (AuthScheme::Harbor, ALICE, PRIVATE),
+            (AuthScheme::Harbor, Some("bob"), PRIVATE),
+            (AuthScheme::Harbor, None, PRIVATE),
+            (AuthScheme::Harbor, REVOKED, PRIVATE),
+            (AuthScheme::Harbor, ALICE, "unknown/app"),
         ];
         registry.state().quota = Some(UsedQuota::Owner("limited"));
+        registry.state().revoked.extend(REVOKED);
         for (number, (scheme, account, repository)) in (0..).zip(situations) {
             registry.state().scheme = scheme;
-            registry
-                .state()
-                .push_private(repository, TAG, &image(number, 64), &["alice"]);
+            if !repository.starts_with("unknown/") {
+                registry
+                    .state()
+                    .push_private(repository, TAG, &image(number, 64), &["alice"]);
+            }
             let start = registry.request_count();
             let result = pull(&containerd, &registry, account, repository).await;
             let real = registry.requests_after(start);
