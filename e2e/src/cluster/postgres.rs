@@ -73,6 +73,10 @@ impl Postgres {
         format!("postgres://darner@{}/postgres", self.host())
     }
 
+    pub fn socket_directory(&self) -> &Path {
+        self.directory.path()
+    }
+
     /// The socket's directory, as a URL names it.
     pub fn host(&self) -> String {
         self.directory

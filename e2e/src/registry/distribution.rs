@@ -5,10 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
-use http::StatusCode;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, StatusCode};
 
 use crate::data::image::TestImage;
 use crate::machine;
@@ -172,8 +175,19 @@ pub struct Pusher {
 }
 
 impl Pusher {
+    /// For a registry that accepts Basic authentication.
+    pub(super) fn with_password(address: SocketAddr, user: &str, password: &str) -> Result<Self> {
+        let login = BASE64_STANDARD.encode(format!("{user}:{password}"));
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, format!("Basic {login}").parse()?)]);
+        let http = reqwest::Client::builder().no_proxy();
+        Ok(Self {
+            http: http.default_headers(headers).build()?,
+            base: format!("http://{address}"),
+        })
+    }
+
     /// Copies an image from the mock registry.
-    async fn image(&self, content: &RegistryContent, image: &TestImage) -> Result<()> {
+    pub(super) async fn image(&self, content: &RegistryContent, image: &TestImage) -> Result<()> {
         let repository = &image.repository;
         let bytes = |digest| content.get(repository, digest).context("no such content");
         for blob in &image.blobs {
@@ -208,8 +222,9 @@ impl Pusher {
             upload.status()
         );
         let location = upload.headers().get("location").context("no location")?;
-        let location = location.to_str()?;
-        let separator = if location.contains('?') { '&' } else { '?' };
+        // The location may be relative.
+        let location = upload.url().join(location.to_str()?)?;
+        let separator = if location.query().is_some() { '&' } else { '?' };
         let url = format!("{location}{separator}digest={digest}");
         let put = self.http.put(url).body(bytes).send().await?;
         ensure!(

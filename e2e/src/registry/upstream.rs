@@ -63,6 +63,13 @@ enum UpstreamBackend {
     Real(reqwest::Client, SocketAddr),
 }
 
+impl UpstreamBackend {
+    fn real(address: SocketAddr) -> Result<Self> {
+        let http = reqwest::Client::builder().no_proxy().build()?;
+        Ok(Self::Real(http, address))
+    }
+}
+
 impl TestUpstream {
     /// Checks that upstream has sent the image once, and at most a hundredth of it again.
     ///
@@ -100,13 +107,17 @@ impl TestUpstream {
 
     /// Starts a proxy for the real registry. That receives the credentials of requests, unless the proxy itself requires some.
     pub async fn in_front_of(scene: &Scene, registry: DistributionRegistry) -> Result<Self> {
-        let http = reqwest::Client::builder().no_proxy().build()?;
         Self::of(
             scene,
-            UpstreamBackend::Real(http, registry.address()),
+            UpstreamBackend::real(registry.address())?,
             Some(registry),
         )
         .await
+    }
+
+    /// As [`TestUpstream::in_front_of`], for a registry that the caller runs.
+    pub(super) async fn proxy_for(scene: &Scene, address: SocketAddr) -> Result<Self> {
+        Self::of(scene, UpstreamBackend::real(address)?, None).await
     }
 
     async fn of(
@@ -284,6 +295,7 @@ impl UpstreamState {
         let mut response = http
             .request(request.method, url)
             .headers(request.headers)
+            .body(request.body)
             .send()
             .await?;
         let mut headers = response.headers().clone();

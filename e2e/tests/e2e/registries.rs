@@ -4,6 +4,7 @@ mod clouds;
 mod comparison;
 mod environments;
 mod explained_outages;
+mod gitea;
 mod harbor;
 mod networks;
 mod plain_reads;
