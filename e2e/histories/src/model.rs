@@ -514,10 +514,11 @@ impl ClusterModel {
             *limits.entry(name.repository()).or_default() += heads(&name) * self.seeds.len();
         }
         // The first refusal of a name has the owners check it again, which is no renewal.
+        let answered_until = self.failing_since.unwrap_or(self.time);
         for known in self
             .withdrawals
             .iter()
-            .filter(|it| self.time < it.at + RENEWED_WITHIN)
+            .filter(|it| answered_until < it.at + RENEWED_WITHIN)
         {
             for (_, name) in pulls.iter().filter(|(_, name)| known.covers(*name)) {
                 limits.remove(&name.repository());
