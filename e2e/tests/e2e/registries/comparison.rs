@@ -15,6 +15,7 @@
 //! | after a start, a push or a new refusal, the node and the owner learn the challenge and the anonymous answer | ten, for one pull |
 //! | a plain `GET` of a refused tag, since the anonymous answer must come before the challenge | four |
 //! | a refused name with `public_registry`, or in a repository that has had public images | three anonymous ones, and their tokens |
+//! | a 403, or Harbor's empty challenge for an unknown project | the same, for a probe |
 //!
 //! When a runtime repeats a request after a 401, the mirror asks the registry each time. An answer from a node's memory
 //! is excused only for the lifetime of that memory.

@@ -658,8 +658,11 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
     };
     let has_checked_route =
         last.step.reply.answer == HostAnswer::Refusal(404) && pull.window().iter().any(is_ping);
+    // A 403 may be a firewall's, and Harbor's empty challenge may be a lost database. So a node probes the registry after both.
+    let is_probed = last.step.reply.answer == HostAnswer::Refusal(403)
+        || !pull.state.repositories.contains_key(pull.repository);
     let allowed = match last.step.request.wanted {
-        _ if !was_public && !pull.public_registry => usize::from(has_checked_route),
+        _ if !was_public && !pull.public_registry && !is_probed => usize::from(has_checked_route),
         Wanted::Manifest(_) => ANONYMOUS_CHECKS_OF_DIGEST,
         Wanted::Tag(_) | Wanted::Blob(_) => ANONYMOUS_CHECKS,
     };
