@@ -194,16 +194,22 @@ fn scan_stores(
         known: ParsedManifests::new(),
         snapshot: HoldingsSnapshot::default(),
     };
-    for repository in store.repositories() {
-        scan.add(store, &repository, !repository.public);
+    let mut found = Vec::new();
+    for (rank, repository) in store.repositories().iter().enumerate() {
+        found.extend(scan.images_of(store, (rank, repository), !repository.public));
     }
     if let Some(store) = private {
-        for repository in store.repositories() {
-            scan.add(store, &repository, true);
+        for (rank, repository) in store.repositories().iter().enumerate() {
+            found.extend(scan.images_of(store, (rank, repository), true));
         }
     }
-    for repository in as_records(imports) {
-        scan.add(store, &repository, false);
+    for (rank, repository) in as_records(imports).enumerate() {
+        found.extend(scan.images_of(store, (rank, &repository), false));
+    }
+    // Not all may fit. The newest image of each repository comes first, so that no large repository displaces a new pull.
+    found.sort_by_key(|image| image.rank);
+    for image in found {
+        scan.add(image);
     }
     *known = scan.known;
     scan.snapshot
@@ -217,8 +223,23 @@ struct HeldImagesScan {
     snapshot: HoldingsSnapshot,
 }
 
+/// An image under one repository's name.
+struct FoundImage<'a> {
+    /// Its position in the repository, and the repository's in its store. The most recent have the lowest.
+    rank: (usize, usize),
+    store: &'a ContentStore,
+    key: ImageKey,
+    name: HeldImageName,
+    facts: Arc<ImageFacts>,
+}
+
 impl HeldImagesScan {
-    fn add(&mut self, store: &ContentStore, repository: &RepositoryRecords, private: bool) {
+    fn images_of<'a>(
+        &mut self,
+        store: &'a ContentStore,
+        (rank, repository): (usize, &RepositoryRecords),
+        private: bool,
+    ) -> Vec<FoundImage<'a>> {
         let mut platforms: HashMap<Digest, Platform> = HashMap::new();
         // The indexes that list each manifest: their tags name it too.
         let mut listed: BTreeMap<Digest, Vec<Digest>> = BTreeMap::new();
@@ -239,6 +260,7 @@ impl HeldImagesScan {
         for (tag, record) in &repository.tags {
             tags.entry(record.digest).or_default().push((tag, record));
         }
+        let mut found = Vec::new();
         for facts in images {
             let name = name(
                 &repository.repository,
@@ -252,8 +274,15 @@ impl HeldImagesScan {
                 continue;
             }
             let digest = facts.digest;
-            self.image(store, ImageKey { digest, private }, name, facts);
+            found.push(FoundImage {
+                rank: (found.len(), rank),
+                store,
+                key: ImageKey { digest, private },
+                name,
+                facts,
+            });
         }
+        found
     }
 
     fn manifest(&mut self, store: &ContentStore, digest: &Digest) -> Option<HeldManifest> {
@@ -302,13 +331,14 @@ impl HeldImagesScan {
         facts
     }
 
-    fn image(
-        &mut self,
-        store: &ContentStore,
-        key: ImageKey,
-        name: HeldImageName,
-        facts: Arc<ImageFacts>,
-    ) {
+    fn add(&mut self, image: FoundImage<'_>) {
+        let FoundImage {
+            store,
+            key,
+            name,
+            facts,
+            ..
+        } = image;
         let snapshot = &mut self.snapshot;
         if let Some(held) = snapshot.images.get_mut(&key) {
             let held = Arc::make_mut(held);

@@ -137,6 +137,26 @@ async fn the_report_is_bounded() {
 }
 
 #[tokio::test]
+async fn a_large_repository_displaces_no_other_from_the_report() {
+    let (public, private) = (fixture(), fixture());
+    let small = public
+        .manifest(&repository_named("a/small"), &image(&["small"]))
+        .await;
+    let secret = private
+        .manifest(&repository_named("a/secret"), &image(&["secret"]))
+        .await;
+    for n in 0..MAX_IMAGES {
+        public
+            .manifest(&repository_named("a/large"), &image(&[&n.to_string()]))
+            .await;
+    }
+    let stores = (public.store.clone(), Some(private.store.clone()));
+    let snapshot = scan_stores(&stores, &ImportList::default(), &mut ParsedManifests::new());
+    assert_eq!(snapshot.left_off, 2);
+    assert!(snapshot.facts.contains_key(&small) && snapshot.facts.contains_key(&secret));
+}
+
+#[tokio::test]
 async fn a_private_image_counts_the_layers_of_the_public_store() {
     let (public, private) = (fixture(), fixture());
     let (app, layers) = (repository_named("team/app"), image(&["base", "own"]));
