@@ -115,7 +115,10 @@ fn mirrors_pass_on_a_private_image_and_tell_seeds_and_schedulers_nothing() {
         let scheduler = &cluster.scheduler;
         let holdings = async |nodes| {
             darner_e2e::cluster::wait_for_nodes(scheduler, nodes).await?;
-            scheduler.metrics().await?.require("darner_scheduler_holdings")
+            scheduler
+                .metrics()
+                .await?
+                .require("darner_scheduler_holdings")
         };
         let before = holdings(3).await?;
         cluster.mirrors[0].stop().await?;
