@@ -10,6 +10,7 @@ use darner_e2e::scene::Scene;
 use darner_proto::figures::Figures;
 use darner_proto::id::{Host, Role};
 use darner_service::config::{ProcessCommand, Sources, load};
+use darner_service::directory::holdings::HoldingsSnapshot;
 use darner_service::directory::{ClusterView, Directory};
 use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::shutdown::ProcessShutdown;
@@ -31,7 +32,7 @@ pub(crate) struct Fleet {
 }
 
 struct Node {
-    _directory: Directory,
+    directory: Directory,
     view_updates: watch::Receiver<Arc<ClusterView>>,
 }
 
@@ -60,6 +61,7 @@ impl Fleet {
         let identity = self.identity(Role::Seed, number).await?;
         let started_at = Instant::now();
         let seed = self.follow(Role::Seed, number, &identity)?;
+        seed.directory.holdings().hold(HoldingsSnapshot::default());
         for node in &self.nodes {
             let mut view_updates = node.view_updates.clone();
             let has_seed =
@@ -71,6 +73,13 @@ impl Fleet {
         // Keep the seed registered until the benchmark ends.
         std::mem::forget(seed);
         Ok(took)
+    }
+
+    /// Has every node report these images.
+    pub(crate) fn hold(&self, snapshot: &HoldingsSnapshot) {
+        for node in &self.nodes {
+            node.directory.holdings().hold(snapshot.clone());
+        }
     }
 
     async fn node(&self, role: Role, number: usize) -> Result<Node> {
@@ -132,7 +141,7 @@ impl Fleet {
         let view_updates = directory.watch();
         ensure!(data.exists());
         Ok(Node {
-            _directory: directory,
+            directory,
             view_updates,
         })
     }

@@ -2,7 +2,7 @@
 //! them, and the manager's steady-state CPU use and peak memory.
 //!
 //! ```text
-//! e2e/bench manager [nodes=5000] [changes=5] [seconds=60]
+//! e2e/bench manager [nodes=5000] [changes=5] [seconds=60] [images=0]
 //! ```
 //! The manager has one thread and uses SQLite. Each node behaves like a real one: it joins with a token, has its own
 //! certificate and mutual TLS 1.3 connection, registers, sends keep-alives with statistics, and watches the
@@ -10,6 +10,7 @@
 //! CPU time.
 
 mod fleet;
+mod images;
 
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ struct Shape {
     nodes: usize,
     changes: usize,
     seconds: u64,
+    /// Of each node.
+    images: usize,
 }
 
 /// The project's targets for 5,000 nodes.
@@ -63,15 +66,18 @@ fn shape() -> Result<Shape, String> {
         nodes: 5000,
         changes: 5,
         seconds: 60,
+        images: 0,
     };
     for argument in std::env::args().skip(1).filter(|one| !one.starts_with('-')) {
-        let usage = || format!("{argument}: expected nodes=, changes= or seconds= and a number");
+        let usage =
+            || format!("{argument}: expected nodes=, changes=, seconds= or images= and a number");
         let (name, value) = argument.split_once('=').ok_or_else(usage)?;
         let value: usize = value.parse().map_err(|_| usage())?;
         match name {
             "nodes" => shape.nodes = value,
             "changes" => shape.changes = value,
             "seconds" => shape.seconds = value as u64,
+            "images" => shape.images = value,
             _ => return Err(usage()),
         }
     }
@@ -92,6 +98,10 @@ async fn measure(scene: &Scene, shape: Shape) -> Result<[f64; 3]> {
         "and cost the manager, CPU seconds",
         processor_seconds(&manager)? - cpu,
     );
+
+    if shape.images > 0 {
+        images::measure(scene, &manager, &fleet, shape.images).await?;
+    }
 
     let mut slowest: f64 = 0.0;
     for number in 0..shape.changes {

@@ -145,8 +145,13 @@ fn digest(digest: &Digest) -> Bytes {
     digest.to_wire().into()
 }
 
+/// The manager keeps these lists for every node, and most have one item. A list that has grown has room for four.
 fn all<W, T: TryFrom<W, Error = Invalid>>(received: Vec<W>) -> Result<Vec<T>, Invalid> {
-    received.into_iter().map(T::try_from).collect()
+    let mut parsed = Vec::with_capacity(received.len());
+    for item in received {
+        parsed.push(item.try_into()?);
+    }
+    Ok(parsed)
 }
 
 impl From<&OutageReport> for wire::OutageReport {

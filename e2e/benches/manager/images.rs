@@ -1,0 +1,162 @@
+//! What the nodes' reports on their images cost the manager. All nodes hold the same images.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use darner_e2e::commands::operator::{run_darner, set_up};
+use darner_e2e::darner::Darner;
+use darner_e2e::scene::Scene;
+use darner_proto::digest::Digest;
+use darner_proto::holdings::{
+    HeldBlobMask, HeldImage, HeldImageBlob, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES,
+    TagName,
+};
+use darner_proto::oci::ImageName;
+use darner_proto::outage::report::{
+    ImageStanding, MAX_REPORT_BYTES, OutageReport, PlatformStanding, RepositoryStanding,
+    StandingKind, TagStanding,
+};
+use darner_service::directory::holdings::HoldingsSnapshot;
+use tokio::time::{Instant, sleep};
+
+use crate::fleet::Fleet;
+use crate::{peak_memory, print_figure, processor_seconds};
+
+const TAGS_PER_REPOSITORY: usize = 20;
+const BLOBS: usize = 6;
+/// The manager counts as done once it uses less of a core than this. Keep-alives take a few hundredths.
+const IDLE_SHARE: f64 = 0.08;
+const IDLE_CHECK: Duration = Duration::from_secs(4);
+
+pub(crate) async fn measure(
+    scene: &Scene,
+    manager: &Darner,
+    fleet: &Fleet,
+    count: usize,
+) -> Result<()> {
+    set_up(scene, manager)?;
+    for (what, count) in [
+        ("the first reports", count),
+        ("one more image on every node", count + 1),
+    ] {
+        let before = processor_seconds(manager)?;
+        fleet.hold(&snapshot(count)?);
+        loop {
+            let began = processor_seconds(manager)?;
+            sleep(IDLE_CHECK).await;
+            if processor_seconds(manager)? - began < IDLE_SHARE * IDLE_CHECK.as_secs_f64() {
+                break;
+            }
+        }
+        print_figure(
+            &format!("{what}, CPU seconds"),
+            processor_seconds(manager)? - before,
+        );
+    }
+    print_figure(
+        "memory at its peak, MiB",
+        peak_memory(manager)? / f64::from(1 << 20),
+    );
+    for (what, name) in [("one image", Some(image_name(count))), ("all images", None)] {
+        let mut arguments = vec!["images", "--outage"];
+        arguments.extend(name.as_deref());
+        let began = Instant::now();
+        let output = tokio::task::block_in_place(|| run_darner(scene, &arguments, ""))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(
+            text.contains(&image_name(count)),
+            "{:?}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        print_figure(
+            &format!("the forecast for {what}, seconds"),
+            began.elapsed().as_secs_f64(),
+        );
+    }
+    Ok(())
+}
+
+fn image_name(number: usize) -> String {
+    format!(
+        "registry.test/team/app-{}:{number:040x}",
+        number / TAGS_PER_REPOSITORY
+    )
+}
+
+/// As a mirror's scan of its store, which lists the newest images in full.
+fn snapshot(count: usize) -> Result<HoldingsSnapshot> {
+    let (mut snapshot, mut outage) = (HoldingsSnapshot::default(), OutageReport::default());
+    outage.takes_tags_from_mirrors = true;
+    for number in 0..count {
+        let name: ImageName = image_name(number).parse()?;
+        let (tag, digest) = (
+            name.reference.to_string(),
+            Digest::sha256(&number.to_be_bytes()),
+        );
+        let mut standing = outage
+            .repositories
+            .pop_if(|it| it.repository == name.repository)
+            .unwrap_or_else(|| {
+                RepositoryStanding::new(name.repository.clone(), StandingKind::Public)
+            });
+        standing.public_ms = 1;
+        standing.tags.push(TagStanding {
+            tag: tag.parse()?,
+            digest,
+            confirmed_ms: 1,
+            until_ms: u64::MAX,
+            is_blocked: false,
+            hides_public: false,
+        });
+        standing.images.push(ImageStanding {
+            digest,
+            is_open: true,
+            is_linked: false,
+            is_blocked: false,
+            is_in_use: true,
+            platforms: vec![PlatformStanding {
+                digest,
+                blobs: BLOBS,
+                held: HeldBlobMask::default(),
+                open: HeldBlobMask::default(),
+            }],
+        });
+        outage.repositories.push(standing);
+        if number + MAX_IMAGES < count {
+            snapshot.left_off += 1;
+            continue;
+        }
+        let key = ImageKey {
+            digest,
+            private: false,
+        };
+        let names = vec![HeldImageName {
+            repository: name.repository,
+            tags: vec![TagName {
+                tag: tag.parse()?,
+                named: digest,
+                checked_ms: 1,
+            }],
+            indexes: Vec::new(),
+        }];
+        let blobs = HeldBlobMask::default();
+        snapshot
+            .images
+            .insert(key, Arc::new(HeldImage { key, names, blobs }));
+        let blob = |at| HeldImageBlob {
+            digest: Digest::sha256(format!("{number} {at}").as_bytes()),
+            size: 1 << 20,
+            config: at == 0,
+        };
+        let facts = ImageFacts {
+            digest,
+            platform: "linux/amd64".to_owned(),
+            blobs: (0..BLOBS).map(blob).collect(),
+        };
+        snapshot.facts.insert(digest, Arc::new(facts));
+    }
+    outage.fit(MAX_REPORT_BYTES);
+    snapshot.outage = Arc::new(outage);
+    Ok(snapshot)
+}
