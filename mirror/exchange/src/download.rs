@@ -689,7 +689,7 @@ impl DownloadState {
     }
 
     /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would be believed before the seed
-    /// has its first byte from upstream.
+    /// has its first byte from upstream. A reader that waits for a hanging registry stays in contact, so a stall ends the wait too.
     fn are_trusted_hashes_late(&self) -> bool {
         let is_small = self.core.geometry.size() <= SMALL_CONTENT;
         let timeout = if is_small && self.exchange.all_parents_announced() {
@@ -698,6 +698,7 @@ impl DownloadState {
             timeouts::TRUSTED_HASHES
         };
         self.wait.without_contact_for(self.core.now) >= timeout
+            || self.wait.has_stalled(self.core.now)
     }
 
     fn fall_back_without_scheduler(&mut self) {

@@ -310,6 +310,11 @@ impl ClusterWait {
         now >= self.started_at + self.complaint_delay()
     }
 
+    /// Whether no node has received a byte for as long as it takes to complain. A reader may be in contact all the same.
+    pub fn has_stalled(&self, now: Duration) -> bool {
+        now >= self.silent_since() + timeouts::COMPLAINT
+    }
+
     pub fn without_contact_for(&self, now: Duration) -> Duration {
         now.saturating_sub(self.contact_at)
     }
