@@ -42,7 +42,12 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Where a probe finds manifests that exist.
 pub trait ManifestKnowledge: fmt::Debug + Send + Sync {
     fn of_node(&self, registry: &RegistryName) -> Vec<KnownManifest>;
-    fn of_holders<'a>(&'a self, registry: &'a RegistryName) -> BoxFuture<'a, Vec<KnownManifest>>;
+    /// With `may_hang`, a request for one of them may take its whole timeout, so slower holders get less time.
+    fn of_holders<'a>(
+        &'a self,
+        registry: &'a RegistryName,
+        may_hang: bool,
+    ) -> BoxFuture<'a, Vec<KnownManifest>>;
 }
 
 /// What the registries of one node share.

@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use darner_mirror_swarm::{MAX_OWNERS, PeerError};
 use darner_mirror_upstream::{ManifestKnowledge, PrivateOpening, RegistryHealth, serves_models};
@@ -13,12 +14,17 @@ use darner_proto::outage::knowledge::{
 };
 use darner_proto::peer::ResolveTarget;
 use darner_proto::timeouts;
+use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Resolver;
 use super::nodes::OtherNodes;
+
+/// A probe that has a public name waits this long for slower nodes, since a hanging manifest then takes five more seconds.
+const FURTHER_NAMES: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct NodeKnowledge {
@@ -79,7 +85,11 @@ impl ManifestKnowledge for NodeKnowledge {
         choose_for_probe(self.public(registry).into_iter().chain(listed))
     }
 
-    fn of_holders<'a>(&'a self, registry: &'a RegistryName) -> BoxFuture<'a, Vec<KnownManifest>> {
+    fn of_holders<'a>(
+        &'a self,
+        registry: &'a RegistryName,
+        may_hang: bool,
+    ) -> BoxFuture<'a, Vec<KnownManifest>> {
         Box::pin(async move {
             let (swarm, peers, key) =
                 (&self.nodes.swarm, &self.nodes.peers, registry_key(registry));
@@ -101,19 +111,16 @@ impl ManifestKnowledge for NodeKnowledge {
                 registry: registry.clone(),
                 wants_probe: false,
             };
-            let ask = |host| {
-                timeout(
-                    timeouts::HELD_RECORD,
-                    peers.ask_about_registry(host, &question),
-                )
-            };
-            let replies = join_all(hosts.iter().map(ask)).await;
-            replies
-                .into_iter()
-                .flatten()
-                .flatten()
-                .flat_map(|it| it.manifests)
-                .collect()
+            let ask = |host| peers.ask_about_registry(host, &question);
+            let mut replies: FuturesUnordered<_> = hosts.iter().map(ask).collect();
+            let (mut told, mut until) = (Vec::new(), Instant::now() + timeouts::HELD_RECORD);
+            while let Ok(Some(reply)) = timeout_at(until, replies.next()).await {
+                told.extend(reply.into_iter().flat_map(|it| it.manifests));
+                if may_hang && told.iter().any(|it| it.is_public) {
+                    until = until.min(Instant::now() + FURTHER_NAMES);
+                }
+            }
+            told
         })
     }
 }

@@ -135,7 +135,7 @@ async fn manifests(
         .len();
     let told = match &knowledge {
         Some(knowledge) if projects < PROBED_MANIFESTS || !own.iter().any(|it| it.is_public) => {
-            knowledge.of_holders(registry).await
+            knowledge.of_holders(registry, found.is_empty()).await
         }
         _ => Vec::new(),
     };
@@ -145,7 +145,9 @@ async fn manifests(
             .filter(|it| Some(it) != own.first())
             .map(request),
     );
+    // A request that began later has had most of that time too, and other nodes wait only a second longer for this one.
     while !is_served(&found)
+        && found.iter().all(|it| it.1 != SILENCE)
         && let Some(next) = requests.next().await
     {
         found.push(next);
