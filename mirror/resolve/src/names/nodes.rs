@@ -97,21 +97,30 @@ impl OtherNodes {
     ) {
         let swarm = &self.swarm;
         let request = ResolveRequest::new(repository, target, ResolveMode::Recheck);
-        if swarm.me().role != Role::Seed {
-            let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
-            let asked = owners
-                .iter()
-                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD));
-            join_all(asked).await;
-        } else if let Some(seed) = owners::next_seed(repository, &swarm.owners(), &swarm.me().id) {
-            // That seed may ask this one, and would wait for the look-up that is still running here.
-            let nodes = self.clone();
+        let (earlier, mut later) = match swarm.me().role {
+            Role::Seed => {
+                let next = owners::next_seed(repository, &swarm.owners(), &swarm.me().id);
+                (Vec::new(), Vec::from_iter(next))
+            }
+            _ => (
+                owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id),
+                self.other_owners(repository),
+            ),
+        };
+        later.retain(|owner| earlier.iter().all(|it| it.id != owner.id));
+        // A later owner may ask this one, and would wait for the look-up that is still running here.
+        for owner in later {
+            let (nodes, request) = (self.clone(), request.clone());
             self.shutdown.spawn(async move {
                 nodes
-                    .exchange(&seed, &request, timeouts::OWNER_ANSWER)
+                    .exchange(&owner, &request, timeouts::OWNER_ANSWER)
                     .await;
             });
         }
+        let asked = earlier
+            .iter()
+            .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD));
+        join_all(asked).await;
     }
 
     /// The repository's owners, except this node.
