@@ -93,10 +93,15 @@ impl OtherNodes {
         if self.may_serve(repository, &found, cause).await {
             return Some(found);
         }
-        // The first answer for a digest may be from a node that no longer renews the repository.
-        digest_of(target)?;
-        self.ask_holders(repository, target, StalenessLimit::FirstDay)
-            .await
+        // The first answer may be from a node that no longer renews the repository.
+        let by_digest = target.by_digest(found.digest);
+        let renewed = self
+            .ask_holders(repository, &by_digest, StalenessLimit::FirstDay)
+            .await?;
+        Some(match digest_of(target) {
+            Some(_) => renewed,
+            None => found,
+        })
     }
 
     /// Content by digest, from this node or a holder.
