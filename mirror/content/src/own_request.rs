@@ -12,7 +12,7 @@ pub(crate) enum OwnRequest {
     NotSent,
     /// The pull's manifest has just failed, and this request gets the same error.
     Skipped,
-    /// It has not got past the challenge or the token service.
+    /// It is not known to have got past the challenge and the token service.
     SigningIn,
     /// The request for the content itself has no response yet.
     Sent,

@@ -313,7 +313,9 @@ impl<'a> ResolveCall<'a> {
             is_cached_tag: uses_memory && resolver.is_cached_tag(repository, target).await,
             is_known_private: uses_memory && self.service.is_known_private(repository)
                 || view == ClientView::Credentials && self.continues_private_pull(),
-            has_private_record: checker.is_some_and(|checker| checker.knows(repository, target)),
+            // The way that a request takes shows in its refusal, which must not tell a client without credentials what is held.
+            has_private_record: (facts.is_tag || view == ClientView::Credentials)
+                && checker.is_some_and(|checker| checker.knows(repository, target)),
             private_digest: checker.and_then(|checker| checker.tagged(repository, target)),
             ..facts
         }
@@ -365,7 +367,7 @@ impl<'a> ResolveCall<'a> {
         let stands_for_own = purpose == LookupPurpose::InPlaceOfOwn
             && !matches!(facts.view, ClientView::Credentials | ClientView::Operator);
         if stands_for_own {
-            self.progress.set(OwnRequest::Sent);
+            self.progress.set(OwnRequest::SigningIn);
         }
         let answer = timeout_at(self.deadline() - reserved, answer).await;
         let answer = match answer {
@@ -375,11 +377,12 @@ impl<'a> ResolveCall<'a> {
                 .unwrap_or(FailureCause::Pending.into()),
         };
         if stands_for_own {
-            self.progress.set(
-                answer
-                    .failure()
-                    .map_or(OwnRequest::NotSent, OwnRequest::Failed),
-            );
+            self.progress.set(match answer.failure() {
+                // The look-up may have waited for another node, a queue or a token, and not for the content.
+                Some(FailureCause::TimedOut) => OwnRequest::SigningIn,
+                Some(cause) => OwnRequest::Failed(cause),
+                None => OwnRequest::NotSent,
+            });
         }
         if matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository)
         {

@@ -207,7 +207,9 @@ impl RuntimeImageList {
         }
         // Only now, so that a layer that a public image has too is offered as public.
         let refused = refused.iter().map(|(_, repository)| repository.clone());
-        self.not_public.lock().extend(refused.chain(known_private));
+        // A layer may be from two registries, of which one is down now. The store would forget that this one has sent it.
+        let pulled = self.private.iter().flat_map(ContentStore::repository_names);
+        self.not_public.lock().extend(refused.chain(pulled));
         self.confirmed.notify_one();
         unanswered
     }
