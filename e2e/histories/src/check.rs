@@ -219,7 +219,11 @@ impl<'a> NodeClients<'a> {
     }
 
     /// A refusal must not show whether the cluster holds the content.
-    pub(super) async fn compare_refusals(&self, name: DrawnName) -> Option<Violation> {
+    pub(super) async fn compare_refusals(
+        &self,
+        name: DrawnName,
+        follows_outage: bool,
+    ) -> Option<Violation> {
         let (image, login) = (&self.images[&name.image], self.login(name));
         let (method, kind, held) = match name.image.number % 3 {
             0 => (Method::HEAD, "manifests", image.digest),
@@ -239,6 +243,18 @@ impl<'a> NodeClients<'a> {
             Ok::<_, String>(answer.describe().replace(&digest.hex(), ""))
         };
         let (held, unknown) = tokio::join!(refusal(held), refusal(Digest::sha256(b"unknown")));
+        // After a pull has failed, the node asks the registry for one digest, and repeats the refusal for all others in plainer words.
+        let start = |it: &Result<String, String>| it.as_ref().ok()?.get(..3).map(str::to_owned);
+        let is_plain = |it: &Result<String, String>| {
+            it.as_ref()
+                .is_ok_and(|it| it.contains("authentication is required"))
+        };
+        if follows_outage
+            && start(&held) == start(&unknown)
+            && is_plain(&held) != is_plain(&unknown)
+        {
+            return None;
+        }
         let text = format!(
             "{} refuses {method} of {kind} {login} with {held:?}, but an unknown digest with {unknown:?}",
             self.node

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `DARNER_HISTORY_COUNT`, `DARNER_FIRST_HISTORY` | how many seeds run, and the first of them |
 //! | `DARNER_RANDOM_SEED` | runs one seed alone |
-//! | `DARNER_HISTORY_LOG` | prints the events, and the nodes' logs with this filter, such as `darner=debug` |
+//! | `DARNER_HISTORY_LOG` | prints the events, and the nodes' logs with this filter, such as `darner=debug`; `off` gives only the events |
 //!
 //! A seed fixes the events and the clock. It does not fix the order of tasks within a millisecond.
 

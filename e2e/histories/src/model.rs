@@ -68,6 +68,11 @@ pub(super) struct ClusterModel {
     /// When the first outage began. No history has a registry return for longer than a minute.
     failing_since: Option<Duration>,
     withdrawals: Vec<KnownWithdrawal>,
+    /// A node needs two repositories to see that a registry refuses everyone. A jump of the clock cuts all connections, so the
+    /// node then renews its names with only its own knowledge.
+    taken_for_withdrawn: BTreeSet<DrawnRepository>,
+    /// The tags of rollouts that a node with `open_in_outage` has had a part in, whether or not its pull has ended.
+    rolled_out_listed: BTreeSet<DrawnTag>,
 }
 
 #[derive(Debug)]
@@ -110,6 +115,8 @@ impl ClusterModel {
             unknown_to_seeds: BTreeSet::new(),
             failing_since: None,
             withdrawals: Vec::new(),
+            taken_for_withdrawn: BTreeSet::new(),
+            rolled_out_listed: BTreeSet::new(),
         }
     }
 
@@ -151,7 +158,15 @@ impl ClusterModel {
                     self.witness(node, name);
                 }
             }
-            AgingEvent::RolloutIntoOutage { image, outage, .. } => {
+            AgingEvent::RolloutIntoOutage {
+                ref nodes,
+                image,
+                outage,
+                ..
+            } => {
+                if nodes.iter().any(|it| self.lists(*it)) {
+                    self.rolled_out_listed.insert(image.tag);
+                }
                 self.name(image);
                 self.fail(outage);
             }
@@ -159,6 +174,11 @@ impl ClusterModel {
             AgingEvent::OutageEnds => self.outage = None,
             AgingEvent::TimePasses(time) => {
                 self.time += time;
+                let refused = self.pushed.keys().map(|it| it.repository).filter(|it| {
+                    self.failure(*it) == Some(OutageKind::RefusesEveryone)
+                        && self.is_only_one_of_a_node(*it)
+                });
+                self.taken_for_withdrawn.extend(Vec::from_iter(refused));
                 if time >= RENEWED_WITHIN && self.outage.is_none() {
                     self.renew();
                 }
@@ -172,6 +192,10 @@ impl ClusterModel {
             | AgingEvent::Forecast(_)
             | AgingEvent::Check(_) => {}
         }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failing_since.is_some()
     }
 
     fn fail(&mut self, outage: Outage) {
@@ -345,6 +369,7 @@ impl ClusterModel {
             .is_some_and(|it| self.time < it + LIMITED_COVER);
         match self.failure(repository) {
             None => false,
+            _ if self.taken_for_withdrawn.contains(&repository) => false,
             Some(OutageKind::RefusesEveryone | OutageKind::UntrustedCertificate) => is_first_day,
             Some(OutageKind::RefusesAddresses) => is_first_day || repository.registry != HUB,
             Some(OutageKind::DatabaseFails) => {
@@ -356,6 +381,17 @@ impl ClusterModel {
             }
             Some(_) => true,
         }
+    }
+
+    /// Whether some node has pulled from this public repository, and from no other of its registry.
+    fn is_only_one_of_a_node(&self, repository: DrawnRepository) -> bool {
+        self.nodes.iter().any(|node| {
+            let pulled = self.pulls.iter().filter(|(by, _)| by == node);
+            let public = pulled
+                .map(|(_, name)| name.repository())
+                .filter(|it| it.registry == repository.registry && !self.is_private(*it));
+            BTreeSet::from_iter(public) == BTreeSet::from([repository])
+        })
     }
 
     /// Whether the repository has always been private, and is not opened on the node now.
@@ -390,6 +426,7 @@ impl ClusterModel {
                 && self.failure(repository).is_some_and(is_plain)
                 && self.is_current(*name)
                 && !self.is_withdrawn(*name)
+                && !self.taken_for_withdrawn.contains(&repository)
         });
         Vec::from_iter(
             BTreeSet::from_iter(served)
@@ -420,8 +457,8 @@ impl ClusterModel {
         let repository = name.repository();
         if repository.access != Access::Public {
             let mut pulls = self.pulls.iter();
-            let was_ever_listed =
-                pulls.any(|(by, it)| it.image.tag == name.image.tag && self.lists(*by));
+            let was_ever_listed = self.rolled_out_listed.contains(&name.image.tag)
+                || pulls.any(|(by, it)| it.image.tag == name.image.tag && self.lists(*by));
             let is_open = self.is_opened(node, repository, login)
                 && (was_ever_listed || !self.is_pulled(name));
             if !is_open {

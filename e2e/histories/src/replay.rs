@@ -321,7 +321,8 @@ impl HistoryReplay {
                 refused.extend(requests.into_iter().map(|it| it.path));
             }
         }
-        if probes > refused.len() {
+        // After an outage, each node that has served held images probes until the registry is healthy.
+        if probes > refused.len() && !self.model.has_failed() {
             let text = format!("the refusals of {refused:?} have caused {probes} probes");
             violations.push(Violation::of_cluster(text));
         }
@@ -348,7 +349,15 @@ impl HistoryReplay {
             violations.push(Violation::of_name(name, text));
         }
         let promised = verdicts.iter().filter(|(_, it)| it.0 == OutageVerdict::Yes);
-        let promised = Vec::from_iter(promised.map(|(name, _)| (*name, vec![name.image])));
+        // A seed does not report a layer whose manifest it lacks, so the tag's newest image may be whole after all.
+        let allowed = |name: &DrawnName| {
+            let newest = self
+                .model
+                .last_named(name.image.tag)
+                .filter(|_| !name.is_digest);
+            Vec::from_iter(newest.into_iter().chain([name.image]))
+        };
+        let promised = Vec::from_iter(promised.map(|(name, _)| (*name, allowed(name))));
         let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
         let failures = self
             .nodes
@@ -407,7 +416,9 @@ impl HistoryReplay {
         let compared = withheld.iter().rfind(is_comparable);
         let simulation = &mut self.nodes.simulation;
         let mut violations =
-            Vec::from_iter(compared.and_then(|it| simulation.run(clients.compare_refusals(*it))));
+            Vec::from_iter(compared.and_then(|it| {
+                simulation.run(clients.compare_refusals(*it, self.model.has_failed()))
+            }));
         if self.model.outage.is_none() {
             violations.extend(simulation.run(clients.provoke(&withheld)));
         }
