@@ -59,7 +59,7 @@ pub(crate) use join::{has_joined, is_refusal};
 pub use material::{KeyMaterial, MaterialError, request};
 pub use metrics::{IdentityMetrics, PeerRefusal};
 pub use peer::{Peer, PeerRole};
-pub use source::{CertificateSource, HEALTH_PART};
+pub use source::{CertificateSource, DEPENDENT_PARTS, HEALTH_PART};
 pub use stream::{PeerCaller, PeerStream, TlsSessionId};
 pub use tls::{AcceptedCallers, Protocol};
 

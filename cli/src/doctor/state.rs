@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use darner_mirror::frontends::diagnosis::HostSettings;
-use darner_service::identity::HEALTH_PART;
+use darner_service::identity::{DEPENDENT_PARTS, HEALTH_PART};
 use darner_setup::Finding;
 use serde::Deserialize;
 
@@ -11,8 +11,6 @@ use crate::pull::connection::read_json;
 use crate::pull::{MirrorConnection, PullError};
 use crate::setup::test_pull::MirrorProbeError;
 use crate::up::reachable;
-
-const CLUSTER_PARTS: [&str; 4] = ["membership", "schedulers", "gossip", "peers"];
 
 /// The admin listener's `/readyz` response, by component.
 #[derive(Debug, Default, Deserialize)]
@@ -45,10 +43,10 @@ pub(crate) async fn fetch_readyz(admin: &str) -> Result<ReadyzResponse, PullErro
 }
 
 fn findings(mut state: ReadyzResponse) -> Vec<Finding> {
-    // Without a certificate every connection fails, and the advice for those would mislead.
     if state.degraded.contains_key(HEALTH_PART) {
-        let is_consequence = |part: &str| CLUSTER_PARTS.contains(&part);
-        state.degraded.retain(|part, _| !is_consequence(part));
+        state
+            .degraded
+            .retain(|part, _| !DEPENDENT_PARTS.contains(&part.as_str()));
     }
     let waiting = state.waiting_for.into_iter();
     let waiting = waiting.map(|(part, why)| Finding::failure("state", part, why));

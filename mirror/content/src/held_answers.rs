@@ -110,15 +110,22 @@ impl HeldAnswers {
         let findings = watched
             .iter()
             .filter_map(|(name, it)| Some((name, it.finding?)));
-        let mut texts = Vec::from_iter(findings.map(|(registry, (health, since))| {
-            let since = humantime::format_rfc3339_seconds(since);
-            format!("{registry} {health}, so Darner serves its held images since {since}, and tags may be old. {}", remedy(health))
-        }));
-        if let Some(more @ 1..) = texts.len().checked_sub(MAX_NAMED) {
-            texts.truncate(MAX_NAMED);
-            texts.push(format!("The same holds for {more} more"));
-        }
-        (!texts.is_empty()).then(|| texts.join(". "))
+        let mut findings = Vec::from_iter(findings);
+        findings.sort_by_key(|(registry, (_, since))| (*since, *registry));
+        let ((registry, (health, since)), others) = findings.split_first()?;
+        // The manager gets 300 bytes of this, so further registries are only named.
+        let names =
+            Vec::from_iter(others.iter().take(MAX_NAMED).map(|it| it.0.as_str())).join(", ");
+        let others = match others.len() {
+            0 => String::new(),
+            1..=MAX_NAMED => format!(" It also does for {names}."),
+            all => format!(" It also does for {names} and {} more.", all - MAX_NAMED),
+        };
+        let since = humantime::format_rfc3339_seconds(*since);
+        Some(format!(
+            "{registry} {health}, so Darner serves its held images since {since}, and tags may be old.{others} {}",
+            remedy(*health)
+        ))
     }
 }
 

@@ -83,7 +83,7 @@ pub(super) enum UpstreamFault {
     Ended(&'static str, #[source] reqwest::Error),
     #[error("closed the connection in the middle of a response body")]
     Broken(#[source] reqwest::Error),
-    #[error("did not answer within {} s", .0.as_secs())]
+    #[error("did not answer within {} s", .0.as_secs().max(1))]
     TimedOut(Duration),
     #[error("cannot be reached: {0}")]
     Connect(ConnectFailure),

@@ -116,7 +116,7 @@ impl ManagerSource {
 
     /// What an operator does if joining fails.
     pub(super) fn remedy(&self) -> String {
-        token_remedy(self.role)
+        token_remedy(self.role, &self.settings)
     }
 
     /// Checks that this process has a stored certificate, or a token to join with.
@@ -200,10 +200,12 @@ impl ManagerSource {
     }
 }
 
-fn token_remedy(role: Role) -> String {
-    format!(
-        "write a new token (darner token join create --role {role}) to [identity] token_file, or give it to darner join"
-    )
+fn token_remedy(role: Role, settings: &Settings) -> String {
+    let create = format!("darner token join create --role {role}");
+    match &settings.identity.token_file {
+        Some(path) => format!("write a new token ({create}) to {}", path.display()),
+        None => format!("stop this process, and run darner join with a new token ({create})"),
+    }
 }
 
 /// Whether a member has joined with this data directory. If this user cannot read that, it counts as joined.
@@ -454,7 +456,7 @@ impl ManagerIssuer {
             Err(error) => Err(error),
         };
         joined.map_err(|error| {
-            let (why, remedy) = (with_causes(&error), token_remedy(self.role));
+            let (why, remedy) = (with_causes(&error), token_remedy(self.role, &self.settings));
             format!("the manager refuses this process's certificate, and joining again failed ({why}); {remedy}")
         })
     }

@@ -27,6 +27,9 @@ use crate::telemetry::with_causes;
 /// The part of a node's health that is degraded while it has no certificate that its cluster accepts.
 pub const HEALTH_PART: &str = "identity";
 
+/// The parts that are degraded whenever [`HEALTH_PART`] is. Their advice would then mislead.
+pub const DEPENDENT_PARTS: [&str; 4] = ["membership", "schedulers", "gossip", "peers"];
+
 const RETRY: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(5));
 /// How long a later start of a node waits for its certificate. The manager normally issues one in milliseconds.
 const START_DELAY: Duration = Duration::from_secs(1);
@@ -222,8 +225,11 @@ impl CertificateSource {
     fn describe(&self, error: &IdentityError) -> String {
         let cause = with_causes(error);
         match (&self.kind, error) {
-            // These name their remedy.
-            (_, IdentityError::Another { .. } | IdentityError::None) => cause,
+            // It names its remedy.
+            (_, IdentityError::Another { .. }) => cause,
+            (SourceKind::Manager(manager), IdentityError::None) => {
+                format!("this process has no certificate; {}", manager.remedy())
+            }
             (_, IdentityError::Join(JoinError::Unreachable(_))) => {
                 format!("{cause}; start the manager, or correct [manager] address")
             }

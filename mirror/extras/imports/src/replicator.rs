@@ -18,6 +18,7 @@ use darner_proto::imports::{CountedImports, ImportCopies, ImportLists, some_name
 use darner_proto::peer::Priority;
 use darner_service::backoff::Pauses;
 use darner_service::health::ProcessHealth;
+use darner_service::identity;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::threads::on_own_thread;
 use darner_service_kubernetes::NodeCordon;
@@ -314,11 +315,10 @@ impl ImportReplicator {
         self.surveyor.discover().await;
         let census = self.census(SurveyScope::Narrow).await?;
         let copies: HashMap<_, _> = census.copies.into_iter().collect();
-        let others = self
-            .health
-            .degraded()
-            .into_iter()
-            .filter(|(part, _)| *part != HEALTH_PART);
+        let lacks_certificate = self.health.problem_of(identity::HEALTH_PART).is_some();
+        let others = self.health.degraded().into_iter().filter(|(part, _)| {
+            *part != HEALTH_PART && !(lacks_certificate && identity::DEPENDENT_PARTS.contains(part))
+        });
         Some(CountedImports {
             node: self.spreader().swarm.me().id.to_string(),
             items: census.lists.confirmed().rows(|id| copies.get(&id).copied()),
