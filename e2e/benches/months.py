@@ -14,6 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import ClassVar
 
 from closed_site import Image, Process, Site, digest_of, stop
 from rig import OCI, WORK, cpu_seconds, isolated, wait_until
@@ -30,7 +31,7 @@ CONTENT = WORK / "content"
 class Registry(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    content: dict[str, bytes] = {}
+    content: ClassVar[dict[str, bytes]] = {}
     requests = 0
 
     def do_HEAD(self) -> bytes:
