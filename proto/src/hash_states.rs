@@ -88,6 +88,11 @@ impl StateLayout {
     }
 }
 
+/// The pieces whose states are signed together; `None` if a blob of this size has no states.
+pub fn pieces_per_run(size: u64) -> Option<u32> {
+    StateLayout::of_size(size).map(|it| it.geometry.pieces_in(it.run_length))
+}
+
 /// The states of some consecutive pieces. Clones share them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateRun {

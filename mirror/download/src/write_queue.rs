@@ -130,6 +130,9 @@ impl FileWriteQueue {
         let writer = shutdown.spawn(async move {
             let mut pieces = Vec::with_capacity(capacity);
             while receiver.recv_many(&mut pieces, capacity).await > 0 {
+                if from == ByteSource::Registry {
+                    file.partial.until_hash_is_near().await;
+                }
                 let _unannounced = context.unannounced_writes.read().await;
                 file.note_source(pieces.iter().map(|(index, _)| *index), from.into());
                 let check = check.clone();

@@ -1,7 +1,7 @@
 //! Keeps written pieces in memory until they are hashed as part of the whole content. Reading them
 //! back would cost a quarter of the time for hashing. The next piece to hash only waits for the
-//! processor, and is always kept: since a receiver has limited memory, it cannot receive faster
-//! than it hashes. Memory for pieces that wait for earlier ones is limited separately.
+//! CPU, and is always kept: the reader waits for the hash, and other receivers have limited memory.
+//! Memory for pieces that wait for earlier ones is limited separately.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub const MAX_HOT: u64 = 8 << 20;
 
 /// Only pieces within this distance of the next one to hash are kept. Later ones are read back from
 /// the disk.
-const HOT_WINDOW: u64 = 32 << 20;
+pub(super) const HOT_WINDOW: u64 = 32 << 20;
 
 /// The memory in use. Clones share it.
 #[derive(Debug, Clone, Default)]

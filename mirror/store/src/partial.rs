@@ -27,6 +27,7 @@ use darner_proto::piece_map::{PieceMap, PieceRun};
 use darner_proto::piece_set::PieceSet;
 use futures_util::Stream;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::watch;
 
 use super::content::StoredContent;
 use super::error::StoreError;
@@ -60,6 +61,10 @@ pub(super) struct PartialShared {
     states: Arc<StateTable>,
     hashing: Mutex<RunningDigest>,
     hot: Mutex<HotPieces>,
+    /// Signals that a piece was hashed, or that no thread hashes any more.
+    hashed: watch::Sender<()>,
+    /// Signals new states for children.
+    vouched: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -130,6 +135,8 @@ impl PartialShared {
             states: Arc::new(StateTable::new(digest, size)),
             hashing: Mutex::new(RunningDigest::new(&digest, size)),
             hot: Mutex::default(),
+            hashed: watch::Sender::default(),
+            vouched: watch::Sender::default(),
         }
     }
 

@@ -123,6 +123,11 @@ impl StateTable {
         self.run_of(index).is_some()
     }
 
+    /// Whether the blob has states, and those of this piece are not known yet.
+    pub fn will_cover(&self, index: u32) -> bool {
+        self.layout.is_some() && !self.covers(index)
+    }
+
     /// The evidence of a piece that matches its states, and whether those are trusted.
     fn examine(&self, index: u32, piece: &[u8]) -> Option<(PieceEvidence, bool)> {
         let (run, origin) = self.run_of(index)?;
@@ -139,7 +144,9 @@ impl StateTable {
     }
 
     /// Takes the runs that the download's chain has completed. They replace all but equal ones with a trusted signature.
-    pub fn record(&self, chain: &mut DigestChain) {
+    /// Returns whether children can now be sent states that this node vouches for.
+    pub fn record(&self, chain: &mut DigestChain) -> bool {
+        let mut has_vouched = false;
         for (run, is_vouched) in chain.take_runs() {
             let mut known = self.known.lock();
             match known.get(run.number) {
@@ -147,7 +154,9 @@ impl StateTable {
                 _ if is_vouched => known.set(run, RunOrigin::Vouched),
                 _ => known.set(run, RunOrigin::Computed),
             }
+            has_vouched |= is_vouched;
         }
+        has_vouched
     }
 
     /// Whether each run is known. True for content without states.

@@ -4,9 +4,15 @@
 
 use darner_proto::digest::Digest;
 use darner_proto::hash_states::DigestChain;
+use tokio::sync::watch;
 
+use super::super::hash_cache::HOT_WINDOW;
 use super::super::{StoreError, disk};
-use super::{PartialShared, PartialStage};
+use super::{PartialContent, PartialShared, PartialStage};
+
+/// What may be ready to be hashed before the reader waits.
+const MAX_BACKLOG: u64 = 4 << 20;
+const MAX_BACKLOG_PIECES: u32 = 2;
 
 /// The digest of all pieces before `next`.
 #[derive(Debug)]
@@ -32,7 +38,32 @@ impl RunningDigest {
     }
 }
 
+impl PartialContent {
+    /// Waits until the digest is close behind the pieces that are held without a gap. A faster writer would fill the node's
+    /// buffers, and its pieces would then be read back.
+    pub async fn until_hash_is_near(&self) {
+        let mut hashed = self.shared.hashed.subscribe();
+        // The sender is in `self`.
+        while self.shared.is_hash_behind() && hashed.changed().await.is_ok() {}
+    }
+
+    /// Changes when this node has computed states for its children.
+    pub fn watch_states(&self) -> watch::Receiver<()> {
+        self.shared.vouched.subscribe()
+    }
+}
+
 impl PartialShared {
+    /// A longer backlog, as of a restored download, is read back in any case.
+    fn is_hash_behind(&self) -> bool {
+        let due = self.hot.lock().due();
+        let most = self.geometry.pieces_in(MAX_BACKLOG).max(MAX_BACKLOG_PIECES);
+        let in_memory = self.geometry.pieces_in(HOT_WINDOW).max(most + 1);
+        due < self.geometry.pieces()
+            && (most + 1..=in_memory).contains(&(self.state().held.end_of_run(due) - due))
+            && self.hashing.is_locked()
+    }
+
     /// The number of hashed pieces. It does not lock the digest: a writer that finds the lock taken
     /// leaves the hashing to its holder.
     #[cfg(test)]
@@ -63,7 +94,10 @@ impl PartialShared {
         if self.state().held.end_of_run(first) < piece {
             return Err(self.missing(range));
         }
-        self.continue_hashing(&mut hashing, piece)
+        let hashed = self.continue_hashing(&mut hashing, piece);
+        drop(hashing);
+        self.hashed.send_replace(());
+        hashed
     }
 
     /// Hashes the held pieces up to the first gap, unless another thread does so already: that one
@@ -77,10 +111,12 @@ impl PartialShared {
             // A read error is reported when the content is verified.
             if self.continue_hashing(&mut hashing, reach).is_err() {
                 self.hot.lock().give_up();
+                self.hashed.send_replace(());
                 return;
             }
             let next = hashing.next;
             drop(hashing);
+            self.hashed.send_replace(());
             // A piece may have been written just before the lock was released, by a thread that
             // found it taken.
             if !self.state().held.contains(next) {
@@ -103,8 +139,11 @@ impl PartialShared {
                         .map_err(|error| self.failed("read from", error))?,
                 }
             }
-            self.states.record(&mut hashing.chain);
+            if self.states.record(&mut hashing.chain) {
+                self.vouched.send_replace(());
+            }
             hashing.next = index + 1;
+            self.hashed.send_replace(());
         }
         Ok(())
     }
