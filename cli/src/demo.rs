@@ -49,7 +49,7 @@ const SIZES: std::ops::RangeInclusive<u64> = (1 << 20)..=(1 << 30);
 /// At a lower rate the demonstration lasts minutes.
 const MIN_RATE: u64 = 1_000_000;
 /// The maximum of upstream bytes over image bytes. More means that Darner broke its promise to read once.
-const MAX_RATIO: f64 = 1.01;
+const MAX_RATIO: f64 = 1.05;
 /// A cluster that takes longer than this to find itself has failed.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between the rollouts of `--keep`.

@@ -296,6 +296,11 @@ impl World {
     /// A piece is verified and written.
     pub(crate) fn gained(&mut self, host: u32, content: ContentId, index: u32) {
         self.offer_piece(host, content, index);
+        self.advance_client(host, content, index);
+    }
+
+    /// The host's client gets a written piece, also one that children are not offered yet.
+    pub(crate) fn advance_client(&mut self, host: u32, content: ContentId, index: u32) {
         let node = &self.nodes[host as usize];
         let (Some(download), Some(offer)) =
             (node.downloads.get(&content), node.offers.get(&content))
@@ -303,7 +308,11 @@ impl World {
             return;
         };
         if !download.is_window && download.cursor == Some(index) {
-            let next = offer.held.end_of_run(index);
+            let next = if offer.awaiting_states.is_empty() {
+                offer.held.end_of_run(index)
+            } else {
+                offer.written().end_of_run(index)
+            };
             if next < offer.held.pieces() {
                 self.move_cursor(host, content, next);
             }

@@ -239,6 +239,8 @@ pub(crate) struct SimOffer {
     pub(crate) frame_due: Time,
     pub(crate) last_frame: Time,
     pub(crate) held: PieceSet,
+    /// Pieces from upstream that are written, and not yet in `held`.
+    pub(crate) awaiting_states: Vec<u32>,
 }
 
 /// A child that follows the availability stream.
@@ -313,6 +315,15 @@ impl SimOffer {
             frame_due: Time::MAX,
             last_frame: 0,
             held,
+            awaiting_states: Vec::new(),
         }
+    }
+
+    pub(crate) fn written(&self) -> PieceSet {
+        let mut written = self.held.clone();
+        for index in &self.awaiting_states {
+            written.insert(*index);
+        }
+        written
     }
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
 use darner_mirror_exchange::uploads::{UploadChildId, UploadEvent as Upload};
+use darner_proto::hash_states::pieces_per_run;
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::position::DownloadPosition;
@@ -146,6 +147,28 @@ impl World {
         }
         let at = self.queue.now + self.plan.latency.0;
         self.frame_at(host, content, at);
+    }
+
+    /// Announces the pieces from upstream that wait no longer. A run has its states once it is held without a gap before it.
+    pub(crate) fn offer_pieces_with_states(&mut self, host: u32, content: ContentId) {
+        let node = &mut self.nodes[host as usize];
+        let (Some(download), Some(offer)) =
+            (node.downloads.get(&content), node.offers.get_mut(&content))
+        else {
+            return;
+        };
+        if offer.awaiting_states.is_empty() {
+            return;
+        }
+        let run = pieces_per_run(self.contents[usize::from(content)].geometry.size()).unwrap_or(1);
+        let (waiting, hashed) = (
+            download.task.awaiting_states(),
+            download.task.held().end_of_run(0) / run * run,
+        );
+        let is_due = |index: &mut u32| *index < hashed || !waiting.contains(index);
+        for index in Vec::from_iter(offer.awaiting_states.extract_if(.., is_due)) {
+            self.offer_piece(host, content, index);
+        }
     }
 
     fn frame_at(&mut self, host: u32, content: ContentId, at: Time) {

@@ -15,7 +15,7 @@ impl World {
         let written = node
             .offers
             .iter()
-            .map(|(content, offer)| (*content, offer.held.clone()));
+            .map(|(content, offer)| (*content, offer.written()));
         node.partial.extend(written);
         node.is_restarting = true;
         self.stop_process(host, SimDeparture::Left);

@@ -211,8 +211,9 @@ impl World {
             self.record_signed_hash(child, content, piece);
             if let Some(offer) = self.nodes[child as usize].offers.get_mut(&content) {
                 offer.source = true;
+                offer.awaiting_states.push(piece);
             }
-            self.gained(child, content, piece);
+            self.advance_client(child, content, piece);
             self.arrived(child, content, piece, TaskEvent::ReadPiece { index: piece });
             if last {
                 self.end_read(id, Ok(()));

@@ -199,6 +199,7 @@ impl World {
         let clock = download.clock(now);
         let actions = download.task.apply(clock, event);
         self.task_decided(host, content, actions);
+        self.offer_pieces_with_states(host, content);
     }
 
     /// Queues a task's actions and updates its timer.

@@ -264,6 +264,7 @@ async fn drive(
         driver.record_cluster_finding();
         actions.extend(driver.share(now));
         actions.extend(driver.follow_window(now));
+        context.place.await_states(driver.state.awaiting_states());
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
         }
@@ -294,6 +295,8 @@ async fn drive(
                 }
                 driver.update_cluster_condition();
                 driver.state.set_own_wait(context.shared.waits.own_wait());
+                let lacks_cpu = driver.state.may_try_ranges() && context.intake.lacks_cpu();
+                driver.state.set_lacks_cpu(lacks_cpu);
                 DownloadEvent::Tick
             }
             () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
@@ -309,6 +312,7 @@ async fn drive(
         actions = driver.state.apply(clock.now(), event);
     };
     driver.cancel_all();
+    context.place.await_states(0..0);
     ended
 }
 

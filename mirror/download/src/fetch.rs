@@ -99,7 +99,7 @@ async fn follow(
         }
         // The reader of a window that has left this node behind is no reason for this node's children to wait.
         if !was_window
-            || position.is_none_or(|it| it.first_kept <= context.place.offered().1.first_missing)
+            || position.is_none_or(|it| it.first_kept <= context.place.position().first_missing)
         {
             context.shared.parent_announced(&frame);
         }

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_mirror_store::{Senders, StoreError};
+use darner_proto::geometry::Geometry;
 use darner_proto::hash_states::StateTable;
 use darner_proto::id::Role;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::position::DownloadPosition;
+use tokio::sync::watch;
 
 use crate::shared::{DownloadProgress, SharedDownload};
 use crate::window::PieceWindow;
@@ -22,7 +24,52 @@ pub enum PiecePlace {
     Window(Arc<PieceWindow>),
 }
 
+/// What children may be offered of the pieces that are there.
+#[derive(Debug)]
+pub(crate) struct PieceOffers {
+    /// See [`darner_mirror_exchange::download::DownloadState::awaiting_states`].
+    awaiting_states: Range<u32>,
+    /// An offer stands, since a child may have requested the piece.
+    made: PieceSet,
+    /// The first piece that a child has not been offered for lack of its states.
+    first_withheld: Option<u32>,
+}
+
+impl PieceOffers {
+    pub(crate) fn new(geometry: Geometry) -> Self {
+        Self {
+            awaiting_states: 0..0,
+            made: PieceSet::empty(geometry.pieces()),
+            first_withheld: None,
+        }
+    }
+
+    fn select(&mut self, mut pieces: PieceSet, states: &StateTable) -> PieceSet {
+        let waits = |index: &u32| !self.made.contains(*index) && states.will_cover(*index);
+        let withheld = Vec::from_iter(pieces.range(self.awaiting_states.clone()).filter(waits));
+        for index in &withheld {
+            pieces.remove(*index);
+        }
+        self.first_withheld = withheld.first().copied().or(self.first_withheld);
+        self.made.union(&pieces);
+        pieces
+    }
+}
+
 impl PiecePlace {
+    /// Wakes the children's streams if that releases a piece.
+    pub(crate) fn await_states(&self, pieces: Range<u32>) {
+        let mut offers = self.progress().offers.lock();
+        let released = offers
+            .first_withheld
+            .take_if(|first| !pieces.contains(first));
+        offers.awaiting_states = pieces;
+        drop(offers);
+        if released.is_some() {
+            self.progress().change(|_| ());
+        }
+    }
+
     pub(crate) fn lacks(&self, index: u32) -> bool {
         match self {
             Self::File(file) => !file.partial.holds(index),
@@ -99,14 +146,27 @@ impl PiecePlace {
         }
     }
 
-    pub fn offered(&self) -> (PieceSet, DownloadPosition) {
+    /// The pieces that children may request.
+    pub fn offered(&self) -> PieceSet {
+        let pieces = match self {
+            Self::File(file) => file.partial.held(),
+            Self::Window(window) => window.offered().0,
+        };
+        self.progress().offers.lock().select(pieces, self.states())
+    }
+
+    pub fn position(&self) -> DownloadPosition {
         match self {
-            Self::File(file) => {
-                let held = file.partial.held();
-                let position = DownloadPosition::of_file(&held);
-                (held, position)
-            }
-            Self::Window(window) => window.offered(),
+            Self::File(file) => DownloadPosition::of_file(&file.partial.held()),
+            Self::Window(window) => window.offered().1,
+        }
+    }
+
+    /// Changes when this node has computed states that its progress does not report.
+    pub fn watch_states(&self) -> Option<watch::Receiver<()>> {
+        match self {
+            Self::File(file) => Some(file.partial.watch_states()),
+            Self::Window(_) => None,
         }
     }
 

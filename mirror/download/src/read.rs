@@ -494,6 +494,7 @@ impl UpstreamRangeReader {
             return false;
         };
         let pauses = index >= orders.pause_at;
+        self.measured.count_as_plain();
         self.measured.count_as(if pauses {
             CountedAs::Paused
         } else {

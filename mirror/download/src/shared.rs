@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::place::PieceOffers;
 use crate::provenance::Provenance;
 use crate::throttle::DownloadThrottle;
 use crate::waits::DownloadWaits;
@@ -53,6 +54,7 @@ pub struct DownloadProgress {
     pub(crate) waits: Arc<DownloadWaits>,
     pub(crate) provenance: Provenance,
     view: Mutex<DownloadView>,
+    pub(crate) offers: Mutex<PieceOffers>,
     /// This download's own rate limit, in addition to the node's.
     pub(crate) pace: DownloadThrottle,
     version: watch::Sender<u64>,
@@ -136,6 +138,7 @@ impl DownloadProgress {
                 follows_mismatch: false,
                 phase: SharedDownloadPhase::Arriving,
             }),
+            offers: Mutex::new(PieceOffers::new(geometry)),
             waits: Arc::default(),
             provenance,
             pace: DownloadThrottle::default(),

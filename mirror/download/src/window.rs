@@ -252,7 +252,9 @@ impl PieceWindow {
         if !evidence.is_some_and(|evidence| chain.skip(&evidence)) {
             self.states.hash_piece(chain, index, bytes);
         }
-        self.states.record(chain);
+        if self.states.record(chain) {
+            self.progress.change(|_| ());
+        }
     }
 
     fn try_read(&self, position: u64) -> Option<Result<(Bytes, ServedFrom), DownloadFailure>> {

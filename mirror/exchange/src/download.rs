@@ -17,6 +17,7 @@
 //! - [`no_scheduler`]: which nodes to ask while there is no scheduler.
 //! - [`report`]: progress for the scheduler.
 //! - [`demand`]: the pieces that clients wait for.
+//! - [`state_wait`]: the pieces that are announced only with their SHA-256 states.
 //! - [`window`]: what differs if the pieces go to memory and not to a file.
 
 mod demand;
@@ -24,9 +25,11 @@ mod events;
 mod exchange;
 mod no_scheduler;
 mod report;
+mod state_wait;
 mod upstream;
 mod window;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
@@ -50,6 +53,7 @@ use exchange::PeerExchange;
 pub use exchange::crosses_zones;
 use no_scheduler::{FallbackStep, NoSchedulerFallback};
 use report::{ProgressReporter, ReportedStatus};
+use state_wait::StateWait;
 pub use upstream::LaterRequests;
 use upstream::{OwnRead, UpstreamReader};
 use window::DownloadWindow;
@@ -72,6 +76,7 @@ pub struct DownloadState {
     mirrors_only: bool,
     upstream: UpstreamReader,
     wait: ClusterWait,
+    state_wait: StateWait,
     /// The number of the probe that is under way.
     probe: Option<u64>,
     /// What this node's own transfers wait for.
@@ -157,6 +162,7 @@ impl DownloadState {
             mirrors_only: false,
             upstream: UpstreamReader::new(&core, origins),
             wait: ClusterWait::new(now),
+            state_wait: StateWait::new(geometry),
             probe: None,
             own_wait: None,
             lost: Vec::new(),
@@ -249,6 +255,25 @@ impl DownloadState {
         self.upstream.reads_for_all()
     }
 
+    /// Of these pieces, children are to be offered only those whose states are known.
+    pub fn awaiting_states(&self) -> Range<u32> {
+        if self.ended || !self.upstream.is_reading() || self.core.is_window_full() {
+            return 0..0;
+        }
+        self.state_wait
+            .pieces(self.core.window.as_ref().map(DownloadWindow::ahead))
+    }
+
+    /// Whether [`DownloadState::set_lacks_cpu`] can make a difference.
+    pub fn may_try_ranges(&self) -> bool {
+        self.upstream.may_try_ranges(&self.core)
+    }
+
+    /// Sets whether this node mostly waits for a CPU.
+    pub fn set_lacks_cpu(&mut self, lacks_cpu: bool) {
+        self.upstream.lacks_cpu = lacks_cpu;
+    }
+
     /// What it waits for as a reader; `None` if it has nothing to read.
     pub fn reader_wait(&self) -> Option<WaitCause> {
         let cause = if self.core.is_window_full() {
@@ -308,6 +333,15 @@ impl DownloadState {
         core.now = now;
         if let Some(window) = &mut core.window {
             window.observe(now, &event);
+        }
+        match &event {
+            DownloadEvent::Awaited(pieces) if !pieces.urgent.is_empty() => {
+                self.state_wait.release_all()
+            }
+            DownloadEvent::Arrived { index } | DownloadEvent::Restored { index, .. } => {
+                self.state_wait.release(*index)
+            }
+            _ => {}
         }
         match event {
             DownloadEvent::Followed { has_children } => self.upstream.lead.followed(has_children),
@@ -426,6 +460,7 @@ impl DownloadState {
                 self.upstream.piece_read(core, index);
                 self.wait.upstream_delivered(now);
                 self.gain(index);
+                self.state_wait.read(now, index, &self.core.held);
             }
             DownloadEvent::ReadEnded { read, result } => {
                 self.read_ended(read, result);
@@ -636,6 +671,7 @@ impl DownloadState {
             self.needed = (self.core.next_needed(), now);
         }
         self.tick_window();
+        self.state_wait.tick(now);
         self.core.demand.tick(&self.core.held, now);
         let is_held_up = matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk));
         if self.core.demand.is_paused() || self.core.is_window_full() {

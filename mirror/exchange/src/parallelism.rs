@@ -24,6 +24,8 @@ const SHORT_SAMPLE: Duration = Duration::from_millis(200);
 const MIN_SAMPLE_BYTES: f64 = (192 << 10) as f64;
 /// A probe fails only after a measurement of this length, since a busy CPU spoils a short one.
 const LONG_SAMPLE: Duration = Duration::from_millis(700);
+/// A short measurement shows a full link if the throughput has changed by less than this share. A busy CPU would rarely cause that.
+const UNCHANGED: f64 = 0.15;
 /// Connections are given up after this many slow samples of that length in a row. A disk can hold up all reads for a second.
 const SLOW_SAMPLES: u32 = 3;
 /// How long a probe waits for its requests to be answered. Connection slots may be lacking.
@@ -87,6 +89,8 @@ pub struct ReadParallelism {
     peak: PeakRates,
     /// Long samples in a row with slow connections.
     slow_samples: u32,
+    /// The host sends its blobs itself, so a probe without gain reads its bytes twice.
+    are_probes_costly: bool,
     reads: usize,
     /// Reads above the last result, which must end before the next measurement.
     surplus: usize,
@@ -193,6 +197,11 @@ impl ReadParallelism {
             *reads -= usize::from(parallel == Some(*task));
             *reads > 0
         });
+    }
+
+    /// A read is the one plain `GET` of a download.
+    pub fn saw_plain_read(&mut self) {
+        self.are_probes_costly = true;
     }
 
     /// A read has got the headers of its response.
@@ -373,7 +382,9 @@ impl ReadParallelism {
             );
             self.failures = 0;
             self.probe(measured, 5);
-        } else if took >= LONG_SAMPLE {
+        } else if took >= LONG_SAMPLE
+            || self.are_probes_costly && has_opened && (gain - 1.0).abs() < UNCHANGED
+        {
             let worth_keeping = match self.width().limit {
                 SpeedLimit::Connection => LAST_GAIN,
                 // Two connections also gain a little at the cost of other nodes on a shared link.
@@ -406,7 +417,8 @@ impl ReadParallelism {
             .values()
             .sum::<usize>()
             .saturating_sub(self.steady_reads());
-        let seconds = PAUSE_SECONDS[self.failures.min(PAUSE_SECONDS.len() - 1)];
+        let step = self.failures + usize::from(self.are_probes_costly);
+        let seconds = PAUSE_SECONDS[step.min(PAUSE_SECONDS.len() - 1)];
         self.next_probe_at = self.now + Duration::from_secs(seconds);
     }
 }

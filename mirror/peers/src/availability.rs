@@ -29,6 +29,7 @@ use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
 use darner_service::beat;
+use futures_util::future::OptionFuture;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 
@@ -194,7 +195,7 @@ async fn follow_or_start(
             PiecePlace::File(begin(serving, digest, size, supply).await?)
         }
     };
-    let (held, _) = running.offered();
+    let held = running.offered();
     let stream = AvailabilityStream {
         watch: serving.upload_queue.watch(
             child.id,
@@ -203,6 +204,7 @@ async fn follow_or_start(
         ),
         serving: serving.clone(),
         changes: running.progress().watch(),
+        states: running.watch_states(),
         announced: PieceSet::empty(held.pieces()),
         place: running,
         child,
@@ -296,6 +298,7 @@ struct AvailabilityStream {
     place: PiecePlace,
     watch: ContentFollower,
     changes: watch::Receiver<u64>,
+    states: Option<watch::Receiver<()>>,
     announced: PieceSet,
     /// How many runs of states the child has been sent.
     sent_states: usize,
@@ -352,6 +355,7 @@ impl AvailabilityStream {
             };
             tokio::select! {
                 _ = self.changes.changed() => {}
+                Some(Ok(())) = OptionFuture::from(self.states.as_mut().map(watch::Receiver::changed)) => {}
                 () = tokio::time::sleep(withheld.unwrap_or_default()), if withheld.is_some() => {}
                 () = self.serving.shutdown.draining() => return None,
                 () = &mut heartbeat => {
@@ -364,7 +368,7 @@ impl AvailabilityStream {
 
     fn update(&mut self) -> StreamUpdate {
         let phase = self.place.progress().view().phase.clone();
-        let (held, position) = self.place.offered();
+        let (held, position) = (self.place.offered(), self.place.position());
         if matches!(phase, SharedDownloadPhase::Failed(_))
             || matches!(phase, SharedDownloadPhase::Stored(_))
                 && self.announced.is_full()
@@ -459,7 +463,7 @@ impl AvailabilityStream {
             runs,
             states,
             complete: self.ended,
-            position: Some(self.place.offered().1),
+            position: Some(self.place.position()),
             received_bytes,
             reader: self.place.progress().reader_report(),
         })

@@ -518,7 +518,7 @@ impl ServedContent {
     fn held_pieces(&self, role: Role) -> (PieceSet, bool) {
         match self {
             Self::Stored(_) => (PieceSet::full(self.geometry().pieces()), role == Role::Seed),
-            Self::Running(place) => (place.offered().0, place.is_source(role)),
+            Self::Running(place) => (place.offered(), place.is_source(role)),
         }
     }
 }

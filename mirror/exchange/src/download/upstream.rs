@@ -110,6 +110,8 @@ pub(super) struct UpstreamReader {
     pub(super) later_requests: LaterRequests,
     /// Whether the node's own disk or bandwidth limit sets the pace.
     pub(super) is_held_up: bool,
+    /// A second connection would then gain only a larger share of the CPUs, and only by chance.
+    pub(super) lacks_cpu: bool,
     pub(super) lead: UnreplicatedPieces,
 }
 
@@ -185,6 +187,7 @@ impl UpstreamReader {
             bandwidth_delay_bytes: 0,
             later_requests: LaterRequests::Accepted,
             is_held_up: false,
+            lacks_cpu: false,
             lead: UnreplicatedPieces::new(core.geometry.pieces()),
         }
     }

@@ -4,7 +4,7 @@
 //! stores only whole responses, and some servers read up to the offset. A registry that drains finishes its responses, but
 //! accepts no new request. So a download begins with the *plain read*: the one `GET` that runtimes send.
 //!
-//! If that would take long, one range just ahead of it is the *probe*. More ranges follow while they are answered promptly and
+//! If that would take long, and the node does not lack CPU time, one range just ahead of it is the *probe*. More ranges follow while they are answered promptly and
 //! gain speed. The plain read pauses where they begin, and stays open. If they fail, it reads on through the pieces that they
 //! have delivered.
 //!
@@ -32,7 +32,7 @@ use super::{
 use crate::download::{BlobServer, PlainReadOrders};
 use crate::parallelism::SpeedLimit;
 
-/// A probe without gain reads about half a second's bytes twice. So the rest of the blob must take this long, and
+/// A probe without gain reads about a fifth of a second's bytes twice. So the rest of the blob must take this long, and
 /// [`PROBE_BACKOFF`] times as long after each such probe.
 const WORTH_A_PROBE: Duration = Duration::from_secs(5);
 const PROBE_BACKOFF: u32 = 4;
@@ -134,6 +134,10 @@ impl UpstreamReader {
         self.direct.is_some() && self.plain().is_none_or(is_alone)
     }
 
+    pub(in super::super) fn may_try_ranges(&self, core: &DownloadCore) -> bool {
+        is_divisible(core) && self.lone_read(core.now).is_some()
+    }
+
     pub(super) fn awaits_probe(&self) -> bool {
         self.plain()
             .is_some_and(|plain| matches!(plain.phase, PlainPhase::Probing(Some(_))))
@@ -185,6 +189,7 @@ impl UpstreamReader {
         self.later_requests == LaterRequests::Accepted
             && self.ranged != Some(false)
             && !self.is_held_up
+            && !self.lacks_cpu
             && is_divisible(core)
             && rate.is_none_or(|rate| left as f64 >= rate * direct.worth_a_probe.as_secs_f64())
     }
