@@ -382,9 +382,12 @@ impl ReadParallelism {
             );
             self.failures = 0;
             self.probe(measured, 5);
-        } else if took >= LONG_SAMPLE
-            || self.are_probes_costly && has_opened && (gain - 1.0).abs() < UNCHANGED
-        {
+        } else if self.are_probes_costly && has_opened && (gain - 1.0).abs() < UNCHANGED {
+            // That counts as much as two failures which may be chance.
+            self.failures = self.failures.max(2);
+            self.peak = PeakRates::default().with(measured);
+            self.fail();
+        } else if took >= LONG_SAMPLE {
             let worth_keeping = match self.width().limit {
                 SpeedLimit::Connection => LAST_GAIN,
                 // Two connections also gain a little at the cost of other nodes on a shared link.
@@ -417,8 +420,7 @@ impl ReadParallelism {
             .values()
             .sum::<usize>()
             .saturating_sub(self.steady_reads());
-        let step = self.failures + usize::from(self.are_probes_costly);
-        let seconds = PAUSE_SECONDS[step.min(PAUSE_SECONDS.len() - 1)];
+        let seconds = PAUSE_SECONDS[self.failures.min(PAUSE_SECONDS.len() - 1)];
         self.next_probe_at = self.now + Duration::from_secs(seconds);
     }
 }
