@@ -29,7 +29,7 @@ use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, node_status};
 use darner_setup::{
     Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_host, check_node,
-    suggest_fast_unpack,
+    check_parallel_unpacking, suggest_fast_unpack,
 };
 
 mod machine;
@@ -156,6 +156,7 @@ impl Doctor {
                 let description = found.description.as_ref();
                 let is_asked = description.is_some_and(|it| it.runtime_idle_seconds.is_some());
                 findings.extend(check_node(root, &node, &mirror, is_asked));
+                findings.extend(check_parallel_unpacking(&HostRoot::new(root.clone())));
                 findings.extend(
                     suggest_fast_unpack(
                         &HostRoot::new(root.clone()),

@@ -26,7 +26,7 @@ use crate::host::HostRoot;
 use crate::options::SetupOptions;
 pub use darner_api::finding::{Finding, Level};
 pub use tls::RuntimeTls;
-pub use unpacking::suggest_fast_unpack;
+pub use unpacking::{check_parallel_unpacking, suggest_fast_unpack};
 
 /// Checks the runtimes of a host. `proxy` is the mirror's intercepting proxy, if it has one.
 pub fn check_host(

@@ -60,7 +60,10 @@ mod tests;
 mod trust_store;
 
 pub use bypass::{NodeBypass, why_host_bypasses, why_node_bypasses};
-pub use checks::{Finding, Level, RuntimeTls, check_host, check_node, suggest_fast_unpack};
+pub use checks::{
+    Finding, Level, RuntimeTls, check_host, check_node, check_parallel_unpacking,
+    suggest_fast_unpack,
+};
 pub use error::{NodeError, SetupError};
 pub use host::HostRoot;
 pub use node::{NodeCommand, mirror_url};

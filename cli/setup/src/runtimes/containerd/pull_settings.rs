@@ -111,6 +111,17 @@ pub(crate) fn allows_fast_unpack(host: &HostRoot) -> bool {
     })
 }
 
+/// Whether any of the files that can be read sets `max_concurrent_unpacks` above 1.
+pub(crate) fn unpacks_in_parallel(host: &HostRoot) -> bool {
+    let files = ContainerdSettings::read_from(node_config(host), host, None, |path| {
+        Ok(host.read_text(path)?)
+    });
+    files.is_ok_and(|files| {
+        let counts = values(&files, "max_concurrent_unpacks");
+        counts.iter().any(|it| it.as_integer() > Some(1))
+    })
+}
+
 /// `None` if a file is invalid or missing. A pod sees only some of the node's directories, so an import may be missing there.
 fn read(host: &HostRoot, config: &Path) -> Option<ContainerdSettings> {
     let is_complete = std::cell::Cell::new(true);
