@@ -48,8 +48,7 @@ BURST_NODES = 4
 SLOW_BYTES_PER_SECOND = 25e6
 TUNED = """[plugins."io.containerd.transfer.v1.local"]
     max_concurrent_downloads = 8
-    concurrent_layer_fetch_buffer = 8388608
-    max_concurrent_unpacks = 4"""
+    concurrent_layer_fetch_buffer = 8388608"""
 numbers = itertools.count(BURST_NODES + 1)
 
 

@@ -171,7 +171,7 @@ pub struct PullRecord {
 }
 
 /// What Darner has unpacked for containerd during a pull.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct FastUnpack {
     /// Number of layers, without those that the node had already.
@@ -180,6 +180,12 @@ pub struct FastUnpack {
     pub duration_ms: u64,
     /// Why the other layers were left to containerd; empty if none was.
     pub reason: String,
+    /// The kind of that reason, as in the metric `darner_fast_unpack_left_layers_total`. Nodes of version 0.5.0 report none.
+    #[serde(default)]
+    pub obstacle: String,
+    /// The part of the time in which the pull waited for unpacking. `waits_ms` has it under other causes, mostly the client.
+    #[serde(default)]
+    pub waited_ms: u64,
 }
 
 /// A blob of an image, or a file of a model, in the timeline of a pull.
@@ -233,6 +239,16 @@ impl PullId {
 }
 
 impl PullRecord {
+    /// The time that the pull has waited for fast unpacking, if that is its longest wait.
+    pub fn unpacking_wait_ms(&self) -> Option<u64> {
+        let waited = self.fast_unpack.as_ref()?.waited_ms.min(self.duration_ms);
+        let of_download = WaitCause::ALL.iter().filter(|it| **it != WaitCause::Client);
+        let longest = of_download.map(|it| self.waits_ms[*it]).max()?;
+        (waited > longest.min(self.duration_ms - waited))
+            .then_some(waited)
+            .filter(|waited| 2 * waited > self.waits_ms[WaitCause::Client])
+    }
+
     /// The image or model as a user would type it.
     pub fn name(&self) -> String {
         let digest = self.index.or(self.digest);

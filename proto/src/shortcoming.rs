@@ -9,6 +9,11 @@ const MAX_PART: usize = 16;
 /// Longer reasons are cut.
 const MAX_REASON: usize = 300;
 
+/// The note that a node cannot use fast unpacking. One value turns that on for all node pools.
+pub const UNPACK_UNSUITABLE: &str = "unpack_node";
+/// The note that fast unpacking mostly gives up for lack of CPU time.
+pub const UNPACK_CPU: &str = "unpack_cpu";
+
 /// A degraded part of a host, or a note about it: the host still serves.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shortcoming {
@@ -20,7 +25,7 @@ pub struct Shortcoming {
 
 /// Whether what `part` reports is only a note. A busy node is often short of CPU time, and its pulls still succeed.
 pub fn is_note(part: &str) -> bool {
-    part == "cpu"
+    ["cpu", UNPACK_UNSUITABLE, UNPACK_CPU].contains(&part)
 }
 
 pub fn to_wire(shortcomings: Vec<Shortcoming>) -> Vec<wire::Shortcoming> {

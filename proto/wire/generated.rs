@@ -3954,6 +3954,10 @@ pub struct FastUnpack {
     pub duration_ms: u64,
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub obstacle: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub waited_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PulledLayer {

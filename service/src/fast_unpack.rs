@@ -89,8 +89,9 @@ pub enum UnpackObstacle {
     OtherClient,
     /// containerd unpacks the layer for another pull.
     Shared,
-    /// The process is missing or stuck.
+    /// The process or containerd is missing or stuck.
     Unavailable,
+    /// For [`UnpackRequest::Check`], only what the operator cannot change: another snapshotter, SELinux or a user namespace.
     UnsuitableNode,
     UnusualImage,
     #[serde(other)]
@@ -113,6 +114,15 @@ impl UnpackObstacle {
             Self::UnusualImage => "unusual_image",
             Self::Other => "other",
         }
+    }
+}
+
+/// What gives the process more CPU time.
+pub fn cpu_remedy() -> &'static str {
+    if crate::kubernetes::is_in_pod() {
+        "set the chart's fastUnpack.resources.requests.cpu to 500m or more, and raise any CPU limit there"
+    } else {
+        "run systemctl set-property darner-fast-unpack.service CPUWeight=500, and raise any CPUQuota"
     }
 }
 

@@ -40,7 +40,7 @@ const PULLS: ApiCollection<PullView> = ApiCollection {
             column("NODE", Omit, |it| it.node.clone()),
             column("OUTCOME", Keep, |it| it.text("/outcome")),
             column("TOOK", Keep, |it| duration_text(it.record.duration_ms)),
-            column("WAITED FOR", Keep, |it| it.text("/waited_for")),
+            column("WAITED FOR", Keep, wait_cell),
             column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
             column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
             column("MOST FROM", Omit, source_cell),
@@ -66,7 +66,7 @@ const PULLS_IN_TERMINAL: ApiTable<PullView> = CliTable {
         column("AFTER IT", Keep, |it| {
             cells::milliseconds(it.pod_wait.as_ref().and_then(|it| it.after_download_ms))
         }),
-        column("WAITED FOR", Omit, |it| it.text("/waited_for")),
+        column("WAITED FOR", Omit, wait_cell),
         column("NODE", Omit, |it| it.node.clone()),
         column("STARTED", Omit, |it| cells::ago(it.record.started_ms)),
         column("SIZE", Omit, |it| cells::bytes(it.total_bytes)),
@@ -76,8 +76,16 @@ const PULLS_IN_TERMINAL: ApiTable<PullView> = CliTable {
     ],
 };
 
+fn wait_cell(pull: &WithJson<PullView>) -> String {
+    match pull.longest_wait() {
+        Some(name) => name.to_owned(),
+        None => pull.text("/waited_for"),
+    }
+}
+
 struct LayerRow {
     layer: PulledLayer,
+    waited_for: &'static str,
     timeline: String,
 }
 
@@ -87,13 +95,7 @@ const LAYERS: CliTable<LayerRow> = CliTable {
         column("LAYER", Shorten, |it| layer_name(&it.layer)),
         column("TIMELINE", Keep, |it| it.timeline.clone()),
         column("TOOK", Keep, |it| duration_text(it.layer.duration_ms)),
-        column("WAITED FOR", Keep, |it| {
-            it.layer
-                .waits_ms
-                .largest()
-                .map_or("", WaitCause::as_str)
-                .to_owned()
-        }),
+        column("WAITED FOR", Keep, |it| it.waited_for.to_owned()),
         column("SIZE", Omit, |it| cells::bytes(it.layer.size_bytes)),
         column("MOST FROM", Omit, |it| {
             it.layer.bytes.largest().map_or("", source_label).to_owned()
@@ -278,7 +280,7 @@ fn print_pull(pull: &WithJson<PullView>) {
     let waits_ms = pull.record.waits_ms;
     let bytes = pull.record.bytes;
     let waits = WaitCause::ALL.iter().filter(|it| waits_ms[**it] > 0);
-    let waits = waits.map(|it| format!("{} {}", it.as_str(), duration_text(waits_ms[*it])));
+    let waits = waits.map(|it| format!("{} {}", pull.name_of(*it), duration_text(waits_ms[*it])));
     let sources = ByteSource::ALL.iter().filter(|it| bytes[**it] > 0);
     let sources = sources.map(|it| format!("{} {}", source_label(*it), size_text(bytes[*it])));
     print_line(&format!("{}\n", printable(&pull.summary)));
@@ -309,7 +311,12 @@ fn print_pull(pull: &WithJson<PullView>) {
             }
         };
         let timeline = (0..TIMELINE_WIDTH).map(mark).collect();
-        LayerRow { layer, timeline }
+        let waited_for = layer.waits_ms.largest().map_or("", |it| pull.name_of(it));
+        LayerRow {
+            layer,
+            waited_for,
+            timeline,
+        }
     });
     let layers: Vec<_> = layers.collect();
     if !layers.is_empty() {

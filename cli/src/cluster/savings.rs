@@ -97,7 +97,7 @@ impl SavingsArgs {
         let waits = source
             .pod_waits(&period)
             .await?
-            .filter(|it| it.total.pulls > 0);
+            .filter(|it| it.total.pulls > 0 || it.next_step.is_some());
         if let Some(waits) = &waits {
             savings.json["pod_waits"] = waits.json.clone();
         }
@@ -117,8 +117,19 @@ impl SavingsArgs {
             &rows,
         );
         if let Some(waits) = waits.filter(|_| flags.output.is_text()) {
-            print_line("");
-            print_answer(&flags.output, &WAITS, &waits, &waits.summary, &waits.items);
+            if waits.total.pulls > 0 {
+                print_line("");
+                print_answer(&flags.output, &WAITS, &waits, &waits.summary, &waits.items);
+            }
+            let comparison = waits.fast_unpack.as_ref().map(|it| it.summary.clone());
+            let step = waits
+                .next_step
+                .as_ref()
+                .map(|it| format!("Next step for {it}."));
+            for text in comparison.into_iter().chain(step) {
+                print_line("");
+                print_line(&printable(&text));
+            }
         }
         Ok(())
     }

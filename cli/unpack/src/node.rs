@@ -1,5 +1,6 @@
 //! Finds the node's containerd, and checks that snapshots from this process would equal its own.
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -71,11 +72,13 @@ impl SuitableNode {
             PullClient::Cri => {
                 check_cri(&serde_json::from_str(&containerd.cri_config().await?)?)?;
                 let root = containerd.image_filesystem().await?;
-                ensure!(
+                require(
                     root.extension().is_some_and(|it| it == SNAPSHOTTER),
-                    "containerd's snapshotter in {} is not {SNAPSHOTTER}",
-                    root.display()
-                );
+                    format_args!(
+                        "containerd's snapshotter in {} is not {SNAPSHOTTER}",
+                        root.display()
+                    ),
+                )?;
                 root
             }
             PullClient::Docker => containerd.snapshotter_root().await?,
@@ -176,29 +179,36 @@ fn check_privileges() -> Result<()> {
     let has_all_users = std::fs::read_to_string("/proc/self/uid_map").map_or(true, |map| {
         map.split_whitespace().eq(["0", "0", "4294967295"])
     });
-    ensure!(has_all_users, "the node runs in a user namespace");
-    ensure!(
+    require(has_all_users, "the node runs in a user namespace")?;
+    require(
         !std::fs::read("/sys/fs/selinux/enforce").is_ok_and(|it| it == b"1"),
-        "the node enforces SELinux"
-    );
-    Ok(())
+        "the node enforces SELinux",
+    )
+}
+
+/// For a property of the node that its operator has reasons to keep.
+fn require(holds: bool, otherwise: impl Display) -> Result<()> {
+    if holds {
+        return Ok(());
+    }
+    Err(anyhow!("{otherwise}").classify(UnpackObstacle::UnsuitableNode))
 }
 
 fn check_cri(config: &Value) -> Result<()> {
-    ensure!(
+    require(
         config["enableSelinux"] == false,
-        "containerd has enable_selinux set"
-    );
+        "containerd has enable_selinux set",
+    )?;
     for (handler, runtime) in config["containerd"]["runtimes"]
         .as_object()
         .into_iter()
         .flatten()
     {
         let snapshotter = runtime["snapshotter"].as_str().unwrap_or_default();
-        ensure!(
+        require(
             ["", SNAPSHOTTER].contains(&snapshotter),
-            "the runtime handler {handler} uses the snapshotter {snapshotter}"
-        );
+            format_args!("the runtime handler {handler} uses the snapshotter {snapshotter}"),
+        )?;
     }
     Ok(())
 }

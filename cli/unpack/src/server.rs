@@ -323,7 +323,7 @@ fn check_place(job: &ImageJob<'_>, counts: ProgressCounts) -> Result<()> {
 }
 
 async fn in_time<T>(check: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = || anyhow!("containerd does not respond").classify(UnpackObstacle::UnsuitableNode);
+    let late = || anyhow!("containerd does not respond").classify(UnpackObstacle::Unavailable);
     timeout(CHECK_TIMEOUT, check).await.map_err(|_| late())?
 }
 

@@ -134,7 +134,7 @@ impl LayerTransfer<'_> {
         writer: Option<ContentWriter>,
         has_matched: bool,
     ) -> Result<()> {
-        let (_commit, layer) = (self.progress.begin_commit(), self.layer);
+        let layer = self.layer;
         let diff_id = has_matched.then(|| layer.diff_id.to_string());
         match (writer, diff_id) {
             (Some(mut writer), diff_id) => {

@@ -1,23 +1,20 @@
 //! Decides when a job gives up, because it is stuck or containerd would be faster. Pure.
 //!
-//! A job ends if it does nothing for ten seconds, unless it waits for a download or for the disk. It also ends if it gets
+//! A job ends if it makes no progress for five minutes. It also ends if it gets
 //! fewer cores than the chart's `fastUnpack.minCores`, unless containerd lacks CPU time too. An image may take an hour, or less
 //! if its config is below 450 bytes.
 
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use darner_service::fast_unpack::{LayerCounts, UnpackObstacle};
+use darner_service::fast_unpack::{LayerCounts, UnpackObstacle, cpu_remedy};
 use darner_service::thread_times::ThreadTimes;
 use parking_lot::Mutex;
 
 use crate::obstacle::Classify as _;
 
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// containerd's default for `image_pull_progress_timeout`.
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
-/// Syncing a large layer to a network disk shows no progress, and would take containerd as long.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(180);
+/// containerd's default for `image_pull_progress_timeout`. It would wait for the same download and the same disk.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// A shorter lack of CPU time may be one other container's start.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(700);
 /// If containerd's threads get so many times the share of this process's, the node gives it priority.
@@ -30,7 +27,6 @@ pub(crate) struct JobProgress(Mutex<ProgressCounts>);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ProgressCounts {
     steps: u64,
-    running_commits: usize,
     awaited_downloads: usize,
     /// `None` until the job has looked at the node's snapshots.
     pub(crate) missing_layers: Option<u64>,
@@ -41,9 +37,9 @@ pub(crate) struct ProgressCounts {
     pub(crate) received: u64,
 }
 
-/// Extends the time for which a job may show no progress, until it is dropped.
+/// Marks a wait for a download, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct LongWait<'a>(&'a JobProgress, fn(&mut ProgressCounts) -> &mut usize);
+pub(crate) struct DownloadWait<'a>(&'a JobProgress);
 
 impl JobProgress {
     pub(crate) fn counts(&self) -> ProgressCounts {
@@ -58,17 +54,9 @@ impl JobProgress {
         self.update(|it| it.steps += 1);
     }
 
-    pub(crate) fn begin_commit(&self) -> LongWait<'_> {
-        self.begin_wait(|it| &mut it.running_commits)
-    }
-
-    pub(crate) fn await_download(&self) -> LongWait<'_> {
-        self.begin_wait(|it| &mut it.awaited_downloads)
-    }
-
-    fn begin_wait(&self, count: fn(&mut ProgressCounts) -> &mut usize) -> LongWait<'_> {
-        self.update(|it| *count(it) += 1);
-        LongWait(self, count)
+    pub(crate) fn await_download(&self) -> DownloadWait<'_> {
+        self.update(|it| it.awaited_downloads += 1);
+        DownloadWait(self)
     }
 }
 
@@ -86,9 +74,9 @@ impl ProgressCounts {
     }
 }
 
-impl Drop for LongWait<'_> {
+impl Drop for DownloadWait<'_> {
     fn drop(&mut self) {
-        self.0.update(|it| *(self.1)(it) -= 1);
+        self.0.update(|it| it.awaited_downloads -= 1);
     }
 }
 
@@ -145,15 +133,14 @@ impl Watchdog {
         } else {
             Duration::ZERO
         };
-        let (limit, obstacle) = match (counts.awaited_downloads, counts.running_commits) {
-            (1.., _) => (DOWNLOAD_TIMEOUT, UnpackObstacle::Download),
-            (0, 1..) => (COMMIT_TIMEOUT, UnpackObstacle::Disk),
-            (0, 0) => (STALL_TIMEOUT, UnpackObstacle::Other),
-        };
-        if self.stalled_for >= limit {
+        if self.stalled_for >= STALL_TIMEOUT {
+            let obstacle = match counts.awaited_downloads {
+                0 => UnpackObstacle::Disk,
+                _ => UnpackObstacle::Download,
+            };
             return Err(anyhow!(
                 "nothing has arrived or been unpacked for {} s",
-                limit.as_secs()
+                STALL_TIMEOUT.as_secs()
             )
             .classify(obstacle));
         }
@@ -184,7 +171,8 @@ impl Watchdog {
         };
         if self.starved_for >= STARVATION_TIMEOUT {
             return Err(anyhow!(
-                "the process got only {cores:.2} CPU cores; raise its CPU request"
+                "the process got only {cores:.2} CPU cores; {}",
+                cpu_remedy()
             )
             .classify(UnpackObstacle::Cpu));
         }
@@ -243,23 +231,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_job_gives_up_and_a_commit_or_a_download_gets_longer() {
-        let stalled = at_percent(10)(0);
-        assert_eq!(gives_up(0, 0, |_| stalled), Some(10));
-        assert_eq!(
-            gives_up(0, 0, |_| ProgressCounts {
-                running_commits: 1,
-                ..stalled
-            }),
-            Some(180)
-        );
-        assert_eq!(
-            gives_up(0, 0, |_| ProgressCounts {
-                awaited_downloads: 1,
-                ..stalled
-            }),
-            Some(300)
-        );
+    fn a_stalled_job_gives_up_after_five_minutes_whatever_it_waits_for() {
+        for awaited_downloads in [0, 1] {
+            let stalled = ProgressCounts {
+                awaited_downloads,
+                ..at_percent(10)(0)
+            };
+            assert_eq!(gives_up(0, 0, |_| stalled), Some(300));
+        }
     }
 
     #[test]

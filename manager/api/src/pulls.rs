@@ -3,5 +3,6 @@
 
 pub mod query;
 pub mod totals;
+pub mod unpacking;
 pub mod views;
 pub mod waits;

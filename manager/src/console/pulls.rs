@@ -9,7 +9,7 @@ use darner_api::pulls::views::{
     PullView, bar_of, count_text, duration_text, layer_name, reason_text, source_label,
 };
 use darner_api::pulls::waits::PodWait;
-use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
+use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause};
 use darner_service::clock::now_ms;
 use maud::{Markup, html};
 
@@ -176,7 +176,7 @@ pub(super) fn pull_table(
                 html! { (pull.node) },
                 outcome(sized),
                 waits::time(pull.download_ms()),
-                cause(pull.waited_for),
+                cause(pull.longest_wait()),
                 size(sized),
                 main_source(&pull.record.bytes),
                 text::time(pull.record.started_ms),
@@ -241,7 +241,7 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
             @if sized.is_running() { p.whole { (outcome(&sized)) " of " (text::bytes(sized.size_bytes)) } }
             @if let Some(wait) = &pull.pod_wait { (waits::timeline(wait)) }
             div.halves {
-                @if pull.waited_for.is_some() { (causes(&record.waits_ms)) }
+                @if pull.waited_for.is_some() { (causes(pull)) }
                 @if pull.total_bytes > 0 { (picture::bar("Where the bytes came from", &sources(&record.bytes))) }
             }
             @if !record.layers.is_empty() { (timeline(pull)) }
@@ -264,13 +264,14 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
     })
 }
 
-fn causes(waits: &WaitTimes) -> Markup {
+fn causes(pull: &PullView) -> Markup {
+    let waits = &pull.record.waits_ms;
     html! {
         figure {
             figcaption { "What the download waited for" }
             div.waits {
                 @for cause in WaitCause::ALL {
-                    span { (cause.as_str()) }
+                    span { (pull.name_of(*cause)) }
                     (span(waits.total(), 0, waits[*cause], None))
                     span { (duration_text(waits[*cause])) }
                 }
@@ -296,7 +297,7 @@ fn timeline(pull: &PullView) -> Markup {
             span(TIMELINE_WIDTH, start, length, layer.bytes.largest().map(traffic)),
             html! { (duration_text(layer.start_ms)) },
             html! { (duration_text(layer.duration_ms)) },
-            cause(layer.waits_ms.largest()),
+            cause(layer.waits_ms.largest().map(|it| pull.name_of(it))),
             html! { (text::bytes(layer.size_bytes)) },
             main_source(&layer.bytes),
         ]
@@ -347,8 +348,8 @@ fn main_source(bytes: &SourceBytes) -> Markup {
     html! { @if let Some(source) = bytes.largest() { (key(traffic(source))) (source_label(source)) } @else { "–" } }
 }
 
-fn cause(cause: Option<WaitCause>) -> Markup {
-    html! { (cause.map_or("–", WaitCause::as_str)) }
+fn cause(cause: Option<&str>) -> Markup {
+    html! { (cause.unwrap_or("–")) }
 }
 
 fn tone(outcome: PullOutcome) -> BadgeTone {

@@ -4,6 +4,7 @@ use darner_api::pulls::views::{duration_text, utc_text};
 use darner_api::pulls::waits::{PodWait, PodWaits, WaitStep};
 use maud::{Markup, html};
 
+use super::layout::BadgeTone;
 use super::layout::ConsoleColumn::{Number, Text};
 use super::picture::Traffic;
 use super::picture::chart::hover_values;
@@ -147,6 +148,9 @@ pub(super) fn longest(waits: &PodWaits) -> Markup {
         ]
     });
     html! {
+        @if waits.fast_unpack.is_some() || waits.next_step.is_some() { h2 { "Fast unpacking" } }
+        @if let Some(step) = &waits.next_step { (layout::answer(BadgeTone::Warning, &format!("Next step for {step}."))) }
+        @if let Some(comparison) = &waits.fast_unpack { p { (comparison.summary) } }
         @if !waits.items.is_empty() {
             (layout::table("Images for which pods waited longest", columns, rows, &html! {}))
             p.note { (waits.summary) }

@@ -52,11 +52,11 @@ pub(super) fn postgres() -> Migrator {
 }
 
 pub(super) fn sqlite_additions() -> Migrator {
-    additions(embedded!("additions/sqlite": 1 "0001_pod_waits",))
+    additions(embedded!("additions/sqlite": 1 "0001_pod_waits", 2 "0002_unpacking",))
 }
 
 pub(super) fn postgres_additions() -> Migrator {
-    additions(embedded!("additions/postgres": 1 "0001_pod_waits",))
+    additions(embedded!("additions/postgres": 1 "0001_pod_waits", 2 "0002_unpacking",))
 }
 
 fn additions(mut migrator: Migrator) -> Migrator {

@@ -386,6 +386,42 @@ async fn a_database_of_0_4_0_gets_the_additions_and_can_be_rolled_back() {
     }
 }
 
+#[tokio::test]
+async fn the_waits_of_0_5_0_are_kept_and_that_version_can_add_more() {
+    const INSERT: &str = "INSERT INTO pod_wait
+        (id, node, ready_at_ms, repository, digest, is_private, lacked, namespace, pod, ready_ms, queued_ms, download_ms)
+        VALUES ($1, 'a', 5, 'registry.example/app', '', 0, 'pre_pull', 'team', 'pod', 900, 0, 400)";
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let mut tx = database.begin().await.unwrap();
+        for sql in [
+            "ALTER TABLE pod_wait DROP COLUMN unpacking",
+            "ALTER TABLE pod_wait DROP COLUMN pulled_bytes",
+            "DELETE FROM _darner_additions WHERE version = 2",
+        ] {
+            sqlx::query(sql).execute(&mut *tx).await.unwrap();
+        }
+        sqlx::query(INSERT)
+            .bind(1_i64)
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        tx.commit(&database).await.unwrap();
+        database.close().await;
+
+        let database = test_db.open().await;
+        let mut tx = database.begin().await.unwrap();
+        sqlx::query(INSERT)
+            .bind(2_i64)
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        let sql = "SELECT count(*) FROM pod_wait WHERE ready_ms = 900 AND unpacking = '' AND pulled_bytes = 0";
+        let kept: i64 = sqlx::query_scalar(sql).fetch_one(&mut *tx).await.unwrap();
+        assert_eq!(kept, 2);
+    }
+}
+
 /// Both kinds have the same schema.
 #[test]
 fn both_schemas_have_the_same_migrations() {

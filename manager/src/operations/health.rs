@@ -8,7 +8,7 @@ use darner_api::pulls::views::count_text;
 use darner_proto::id::{Role, has_temporary_volume};
 use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
-use darner_proto::shortcoming::is_note;
+use darner_proto::shortcoming::{UNPACK_CPU, is_note};
 use darner_service::clock::now_ms;
 
 use super::Api;
@@ -193,6 +193,13 @@ fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
         };
         finding.page(page)
     })
+}
+
+/// The note of the nodes on which fast unpacking lacks CPU time.
+pub(super) fn starved_unpacking(board: &CounterBoard) -> Option<String> {
+    let mut shortcomings = board.shortcomings_by_kind().into_iter();
+    let (note, members) = shortcomings.find(|(it, _)| it.part == UNPACK_CPU)?;
+    Some(format!("{}: {}", format_members(&members), note.reason))
 }
 
 /// Alerts select a node without a mirror by the kind `node_down`.

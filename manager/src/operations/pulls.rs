@@ -112,10 +112,12 @@ pub(crate) async fn pod_waits(
 ) -> Result<PodWaits, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
-    Ok(api
+    let waits = api
         .pulls
         .waits(visibility_of(&caller), period, limit)
-        .await?)
+        .await?;
+    let next_step = api.counters.with_state(super::health::starved_unpacking);
+    Ok(PodWaits { next_step, ..waits })
 }
 
 /// A sentence on the nodes that sums leave out, if any. Without a seed's reads, everything would look saved.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use darner_api::pulls::unpacking::UnpackKind;
 use darner_api::pulls::waits::{PodWait, WaitRemedy, WaitSample};
 use darner_proto::pulls::PullId;
 use sqlx::any::AnyRow;
@@ -23,7 +24,7 @@ pub(super) async fn add(
     waits: &[(PullId, &WaitSample)],
 ) -> Result<Vec<(String, PullId)>, sqlx::Error> {
     let sql = "INSERT INTO pod_wait
-        (id, node, ready_at_ms, repository, digest, is_private, lacked, namespace, pod, ready_ms, queued_ms, download_ms)
+        (id, node, ready_at_ms, repository, digest, is_private, lacked, namespace, pod, ready_ms, queued_ms, download_ms, unpacking, pulled_bytes)
         VALUES ? ON CONFLICT (id, node) DO NOTHING RETURNING node, id";
     let rows = waits.iter().map(|(id, sample)| {
         let wait = &sample.wait;
@@ -41,6 +42,8 @@ pub(super) async fn add(
             wait.queued_ms.into(),
             wait.download_ms
                 .map_or(SqlValue::Number(-1), SqlValue::from),
+            sample.unpacking.map_or("", UnpackKind::as_str).into(),
+            sample.bytes.into(),
         ]
     });
     let added = for_rows(tx, sql, rows.collect()).await?;
@@ -86,6 +89,7 @@ pub(super) async fn latest(
         .await?;
     let sample = |row: &AnyRow| {
         let lacked: String = row.try_get("lacked").ok()?;
+        let unpacking: String = row.try_get("unpacking").ok()?;
         Some(WaitSample {
             node: row.try_get("node").ok()?,
             repository: row.try_get("repository").ok()?,
@@ -95,6 +99,10 @@ pub(super) async fn latest(
             lacked: WaitRemedy::ALL
                 .into_iter()
                 .find(|it| it.as_str() == lacked)?,
+            unpacking: UnpackKind::ALL
+                .into_iter()
+                .find(|it| it.as_str() == unpacking),
+            bytes: number(row, "pulled_bytes")?,
             wait: parse(row, visibility)?,
         })
     };

@@ -4,6 +4,8 @@
 //! layer that it wants goes through the registry front end as a request with the client's own headers, so access checks,
 //! limits and records are those of an ordinary pull. Whatever fails, the client then gets the rest of its config.
 
+mod attempts;
+mod clock;
 mod trickle;
 
 use std::io::{self, ErrorKind};
@@ -16,14 +18,17 @@ use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::middleware::{Next, from_fn_with_state};
 use bytes::Bytes;
+use darner_mirror_frontend::respond::describe_part;
+use darner_mirror_frontend::respond::range::{WantedRange, wanted};
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_records::{PullRecorder, RecordedUnpack};
 use darner_proto::digest::Digest;
 use darner_proto::oci::Platform;
 use darner_proto::oci::media_type::DOCKER_CONFIG;
 use darner_proto::pulls::PullId;
+use darner_proto::shortcoming::{UNPACK_CPU, UNPACK_UNSUITABLE};
 use darner_service::fast_unpack::{
-    MAX_CONFIG, UnpackEvent, UnpackObstacle, UnpackRequest, receive, send,
+    MAX_CONFIG, UnpackEvent, UnpackObstacle, UnpackRequest, cpu_remedy, receive, send,
 };
 use darner_service::health::ProcessHealth;
 use darner_service::shutdown::ProcessShutdown;
@@ -33,9 +38,12 @@ use http::{Method, Request, Response, StatusCode, header};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tower::ServiceExt as _;
+
+use attempts::RecentAttempts;
+use clock::{TransferStep, UnpackClock};
 
 const CONFIG_TYPES: [&str; 2] = ["application/vnd.oci.image.config.v1+json", DOCKER_CONFIG];
 /// How the media types of layers begin.
@@ -52,7 +60,28 @@ pub(crate) struct FastUnpackFront {
     pulls: PullRecorder,
     /// The outcome of the last check.
     problem: Arc<Mutex<Option<UnpackProblem>>>,
+    attempts: Arc<Mutex<RecentAttempts>>,
     shutdown: ProcessShutdown,
+}
+
+/// Clones share the clock.
+#[derive(Debug, Clone)]
+struct ImageTimes {
+    began_at: Instant,
+    clock: Arc<Mutex<UnpackClock>>,
+}
+
+impl ImageTimes {
+    async fn during<T>(&self, step: TransferStep, work: impl Future<Output = T>) -> T {
+        self.clock.lock().begin(self.began_at.elapsed(), step);
+        let done = work.await;
+        self.clock.lock().end(self.began_at.elapsed(), step);
+        done
+    }
+
+    fn waited(&self) -> Duration {
+        self.clock.lock().waited(self.began_at.elapsed())
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +98,8 @@ enum UnpackProblem {
     Missing,
     #[error("{0}")]
     Declined(String),
+    #[error("{0}")]
+    Unsuitable(String),
 }
 
 impl From<io::Error> for UnpackProblem {
@@ -128,12 +159,25 @@ impl FastUnpackFront {
             registry: registry.clone(),
             pulls,
             problem: Arc::default(),
+            attempts: Arc::default(),
             shutdown: shutdown.clone(),
         });
-        let problem = front.problem.clone();
-        health.add_check("fast_unpack", move || {
-            problem.lock().as_ref().map(|it| {
-                format!("fast unpacking is off, so containerd unpacks all layers itself: {it}")
+        for (part, is_note) in [("fast_unpack", false), (UNPACK_UNSUITABLE, true)] {
+            let problem = front.problem.clone();
+            health.add_check(part, move || {
+                let problem = problem.lock();
+                let problem = problem
+                    .as_ref()
+                    .filter(|it| matches!(it, UnpackProblem::Unsuitable(_)) == is_note)?;
+                Some(format!(
+                    "fast unpacking is off, so containerd unpacks all layers itself: {problem}"
+                ))
+            });
+        }
+        let attempts = front.attempts.clone();
+        health.add_check(UNPACK_CPU, move || {
+            attempts.lock().are_mostly_starved().then(|| {
+                format!("fast unpacking has given up in most of the last pulls for lack of CPU time; {}", cpu_remedy())
             })
         });
         shutdown.spawn(front.clone().keep_checking());
@@ -148,6 +192,11 @@ impl FastUnpackFront {
         {
             let response = async { receive(&mut self.connect(&UnpackRequest::Check).await?).await };
             let problem = match response.await {
+                Ok(UnpackEvent::Done {
+                    reason,
+                    obstacle: Some(UnpackObstacle::UnsuitableNode),
+                    ..
+                }) => reason.map(UnpackProblem::Unsuitable),
                 Ok(UnpackEvent::Done { reason, .. }) => reason.map(UnpackProblem::Declined),
                 Ok(_) => Some(UnpackProblem::Gone(ErrorKind::InvalidData)),
                 Err(error) => Some(error.into()),
@@ -156,35 +205,57 @@ impl FastUnpackFront {
         }
     }
 
+    /// After a cancelled pull, containerd requests only the rest of the config. The process needs all of it.
     async fn serve_config(self: Arc<Self>, request: Parts) -> Response<Body> {
-        let response = self.get(request.clone()).await;
+        let mut whole = request.clone();
+        let is_ranged = whole.headers.remove(header::RANGE).is_some();
+        let response = self.get(whole).await;
         let length = response
             .headers()
             .get(header::CONTENT_LENGTH)
             .and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
-        let is_config = response.status().is_success();
-        let Some(&pull) = response.extensions().get::<PullId>().filter(|_| is_config) else {
+        if !response.status().is_success() {
             return response;
-        };
-        if length.is_none_or(|it| it > MAX_CONFIG) {
+        }
+        let pull = response.extensions().get::<PullId>().copied();
+        let size = length.filter(|it| *it <= MAX_CONFIG).map(|it| it as u64);
+        if let (Some(pull), None) = (pull, size) {
             let mut record = self.pulls.begin_unpack(pull);
             record.reason = format!(
                 "the image's config is larger than {} KiB, or has no stated size",
                 MAX_CONFIG >> 10
             );
             record.obstacle = UnpackObstacle::NoConfig;
-            return response;
         }
+        let rest = size.and_then(|size| match wanted(&request.headers, size, "") {
+            WantedRange::Whole => Some((None, size)),
+            WantedRange::Part(part) if part.end == size => Some((Some(part), size)),
+            _ => None,
+        });
+        let Some((pull, (part, size))) = pull.zip(rest) else {
+            if !is_ranged {
+                return response;
+            }
+            drop(response);
+            return self.get(request).await;
+        };
         // Without the extensions, which hold a permit that the layers may need.
         let (mut head, body) = response.into_parts();
         head.extensions.clear();
+        let start = part.as_ref().map_or(0, |it| it.start as usize);
         let delayed = to_bytes(body, MAX_CONFIG).map_ok(move |config| {
             let unpacking = self
                 .shutdown
                 .spawn(self.clone().unpack(request, config.clone(), pull));
-            trickle::until(AbortOnDropHandle::new(unpacking), config).map(Ok)
+            let rest = config.slice(start.min(config.len())..);
+            trickle::until(AbortOnDropHandle::new(unpacking), rest).map(Ok)
         });
-        Response::from_parts(head, Body::from_stream(delayed.try_flatten_stream()))
+        let mut response =
+            Response::from_parts(head, Body::from_stream(delayed.try_flatten_stream()));
+        if let Some(part) = part {
+            describe_part(&mut response, &part, size);
+        }
+        response
     }
 
     async fn unpack(self: Arc<Self>, request: Parts, config: Bytes, pull: PullId) {
@@ -212,10 +283,20 @@ impl FastUnpackFront {
         let config = String::from_utf8_lossy(config).into_owned();
         let mut connection = self.connect(&UnpackRequest::Image { config }).await?;
         let mut transfers = Vec::new();
+        let times = ImageTimes {
+            began_at: Instant::now(),
+            clock: Arc::default(),
+        };
         loop {
-            match receive(&mut connection).await? {
+            let event = receive(&mut connection).await?;
+            record.waited = times.waited();
+            match event {
                 UnpackEvent::Fetch { id, digest, offset } => {
-                    let transfer = self.clone().send_layer(request.clone(), id, digest, offset);
+                    let transfer = self.clone().send_layer(
+                        request.clone(),
+                        times.clone(),
+                        (id, digest, offset),
+                    );
                     transfers.retain(|it: &AbortOnDropHandle<_>| !it.is_finished());
                     transfers.push(AbortOnDropHandle::new(self.shutdown.spawn(transfer)));
                 }
@@ -231,6 +312,7 @@ impl FastUnpackFront {
                     (record.layers, record.counts) = (layers, counts);
                     record.reason = reason.unwrap_or_default();
                     record.obstacle = obstacle.unwrap_or(UnpackObstacle::Other);
+                    self.attempts.lock().add(counts, record.obstacle);
                     return Ok(());
                 }
             }
@@ -241,9 +323,8 @@ impl FastUnpackFront {
     async fn send_layer(
         self: Arc<Self>,
         mut request: Parts,
-        id: u64,
-        digest: Digest,
-        offset: u64,
+        times: ImageTimes,
+        (id, digest, offset): (u64, Digest, u64),
     ) -> Option<()> {
         let mut connection = self
             .connect(&UnpackRequest::Layer { id, offset })
@@ -266,10 +347,16 @@ impl FastUnpackFront {
                 .insert(header::RANGE, format!("bytes={offset}-").parse().ok()?);
             expected = StatusCode::PARTIAL_CONTENT;
         }
-        let (head, body) = self.get(request).await.into_parts();
+        let (head, body) = times
+            .during(TransferStep::Downloading, self.get(request))
+            .await
+            .into_parts();
         let mut chunks = (head.status == expected).then(|| body.into_data_stream())?;
-        while let Some(chunk) = chunks.next().await {
-            connection.write_all(&chunk.ok()?).await.ok()?;
+        while let Some(chunk) = times.during(TransferStep::Downloading, chunks.next()).await {
+            times
+                .during(TransferStep::Writing, connection.write_all(&chunk.ok()?))
+                .await
+                .ok()?;
         }
         Some(())
     }

@@ -116,6 +116,8 @@ impl From<&PullRecord> for wire::PullRecord {
                 layers: it.layers,
                 duration_ms: it.duration_ms,
                 reason: it.reason,
+                obstacle: it.obstacle,
+                waited_ms: it.waited_ms,
             }),
         }
     }
@@ -151,6 +153,8 @@ impl TryFrom<wire::PullRecord> for PullRecord {
                 layers: it.layers.min(MAX_NUMBER),
                 duration_ms: it.duration_ms.min(MAX_NUMBER),
                 reason: bounded_text(&it.reason),
+                obstacle: bounded_text(&it.obstacle),
+                waited_ms: it.waited_ms.min(MAX_NUMBER),
             }),
         })
     }

@@ -127,7 +127,6 @@ impl<'a> CommitQueue<'a> {
 
     async fn commit_ready(&mut self) -> Result<()> {
         let job = self.job;
-        let _commit = job.progress.begin_commit();
         let Some(first) = self.prepare_lowest().await? else {
             return Ok(());
         };
@@ -217,7 +216,6 @@ impl<'a> CommitQueue<'a> {
     /// Once the config is stored, a further pull of the image passes the mirror by. So this comes as late as possible.
     async fn store_config(&self) -> Result<()> {
         let (job, image) = (self.job, &self.job.image);
-        let _commit = job.progress.begin_commit();
         let size = image.config_bytes.len() as u64;
         if let OpenedIngest::Writer(mut writer) = job
             .pull
@@ -234,10 +232,7 @@ impl<'a> CommitQueue<'a> {
     }
 
     async fn sync(&self) -> Result<()> {
-        let (_commit, root) = (
-            self.job.progress.begin_commit(),
-            File::open(&self.job.node.snapshotter_root)?,
-        );
+        let root = File::open(&self.job.node.snapshotter_root)?;
         let synced = self
             .job
             .threads

@@ -40,6 +40,13 @@ pub(super) fn resolve(root: &Path, name: &Path) -> Result<PathBuf> {
             !(has_nested_link && goes_up),
             "the name leads through nested links and `..`"
         );
+        // That name may be a link, from whose target `..` then goes up.
+        let mut parts = target.components();
+        ensure!(
+            !(parts.any(|it| matches!(it, Component::Normal(_)))
+                && parts.any(|it| it == Component::ParentDir)),
+            "the name leads through a link whose target has `..` after a name"
+        );
         has_nested_link |= is_of_target;
         resolved.pop();
         let joined = join_lexically(&std::mem::take(&mut resolved), &target);
@@ -48,7 +55,7 @@ pub(super) fn resolve(root: &Path, name: &Path) -> Result<PathBuf> {
     Ok(resolved)
 }
 
-/// Like containerd, this lets `..` remove the part before it, even if that is a link. At the root it has no effect.
+/// `directory` has no links, and `target` has `..` only at its start. At the root, `..` has no effect.
 fn join_lexically(directory: &Path, target: &Path) -> PathBuf {
     let mut joined = directory.to_owned();
     for part in target.components() {

@@ -102,6 +102,31 @@ fn links_in_a_parent_are_resolved_as_if_the_layer_were_the_root() {
     assert_eq!(contents, ["a", "b", "a"]);
 }
 
+#[test]
+fn nothing_goes_through_a_link_with_dots_after_a_name() {
+    let place = tempfile::tempdir().unwrap();
+    let links = [
+        entry(Symlink, "bin", "opt/app/bin"),
+        entry(Symlink, "conf", "bin/../etc"),
+    ]
+    .concat();
+    let extract = |name: &str, archive: &[u8]| {
+        LayerTree::extract(archive, place.path().join(name), LayerPosition::Upper)
+    };
+    let lower = [extract("lower", &links).unwrap().path().to_owned()];
+    for (number, name) in ["conf/passwd", "conf/.wh.passwd"].into_iter().enumerate() {
+        let file = entry(Regular, name, "");
+        let own = extract(&format!("own-{number}"), &[&links[..], &file].concat());
+        let upper = extract(&format!("upper-{number}"), &file).unwrap();
+        for error in [own.unwrap_err(), upper.inherit(&lower).unwrap_err()] {
+            assert!(
+                format!("{error:#}").contains("`..` after a name"),
+                "{error:#}"
+            );
+        }
+    }
+}
+
 /// Every file below `path`, with all that a write, a link or a change of metadata would alter.
 fn states(path: &Path) -> Vec<(PathBuf, [i64; 4])> {
     let about = path.symlink_metadata().unwrap();

@@ -224,7 +224,12 @@ fn an_unsuitable_containerd_unpacks_itself_and_health_says_why() {
                 "unsuitable_node",
             )
             .await?;
-            node.wait_until_degraded(reason).await
+            node.wait_for_finding(reason).await?;
+            let health: serde_json::Value =
+                serde_json::from_str(&node.mirror.admin("/readyz").await?.1)?;
+            let is_note = health["notes"].to_string().contains(reason);
+            ensure!(is_note != reason.contains("max_concurrent"), "{health}");
+            Ok(())
         });
     }
 }
@@ -245,7 +250,7 @@ fn a_pull_goes_on_when_the_process_is_stuck_killed_or_missing() {
             let (record, ()) = tokio::try_join!(node.pull(&slow), async {
                 node.wait_for_ingests(1).await?;
                 node.unpacker.signal(signal)?;
-                node.wait_until_degraded(reason).await?;
+                node.wait_for_finding(reason).await?;
                 // A frozen process blocks only the layers that it was writing.
                 upstream.throttle(None);
                 check(node.pull(&image(&content, &[name])).await?, 0, reason)?;

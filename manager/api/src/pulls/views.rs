@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::waits::PodWait;
 
+const UNPACKING: &str = "unpacking";
+
 /// A pull on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -27,6 +29,9 @@ pub struct PullView {
     pub main_source: Option<ByteSource>,
     /// The largest of `waits_ms`; null if the pull took no time or bypassed the mirror.
     pub waited_for: Option<WaitCause>,
+    /// The wait for unpacking, by Darner or by the runtime. Missing unless that was longer than the wait in `waited_for`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waited_for_unpacking_ms: Option<u64>,
     /// Missing unless the manager has a kubelet's event for this pull.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_wait: Option<PodWait>,
@@ -62,6 +67,7 @@ impl PullView {
                 .waits_ms
                 .largest()
                 .filter(|_| record.outcome != PullOutcome::Bypassed),
+            waited_for_unpacking_ms: record.unpacking_wait_ms(),
             pod_wait: None,
             record,
         }
@@ -69,6 +75,10 @@ impl PullView {
 
     pub fn with_wait(mut self, wait: Option<PodWait>) -> Self {
         if let Some(wait) = &wait {
+            let after = wait
+                .after_download_ms
+                .filter(|_| wait.after_download_ms > wait.download_ms);
+            self.waited_for_unpacking_ms = self.waited_for_unpacking_ms.max(after);
             let rest = self
                 .summary
                 .strip_prefix("Took ")
@@ -82,6 +92,25 @@ impl PullView {
         Self {
             pod_wait: wait,
             ..self
+        }
+    }
+
+    /// The longest wait, in one word.
+    pub fn longest_wait(&self) -> Option<&'static str> {
+        match self.waited_for_unpacking_ms {
+            Some(_) => Some(UNPACKING),
+            None => self.waited_for.map(|it| self.name_of(it)),
+        }
+    }
+
+    /// With fast unpacking, the client of the layers is Darner's own process.
+    pub fn name_of(&self, cause: WaitCause) -> &'static str {
+        let is_unpacked = |it: &FastUnpack| it.layers > 0 && it.reason.is_empty();
+        match cause {
+            WaitCause::Client if self.record.fast_unpack.as_ref().is_some_and(is_unpacked) => {
+                UNPACKING
+            }
+            cause => cause.as_str(),
         }
     }
 
@@ -137,6 +166,10 @@ fn explanation(record: &PullRecord) -> String {
         };
         format!(", {waited} of it waiting for {}{limit}", cause_text(cause))
     });
+    let unpacking = record.unpacking_wait_ms().map(duration_text);
+    let wait = unpacking
+        .map(|waited| format!(", {waited} of it waiting for {UNPACKING}"))
+        .or(wait);
     let source = record.bytes.largest().map(|source| {
         let (part, whole) = (
             size_text(record.bytes[source]),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::query::TotalsPeriod;
+use super::unpacking::{UnpackComparison, UnpackKind};
 use super::views::{count_text, duration_text};
 
 const MINUTE_MS: u64 = 60_000;
@@ -13,6 +14,7 @@ const MINUTE_MS: u64 = 60_000;
 const STEP_MINUTES: [u64; 7] = [1, 5, 15, 60, 6 * 60, 24 * 60, 14 * 24 * 60];
 const MIN_STEPS: u64 = 12;
 const MAX_STEPS: u64 = 60;
+const MORE_CPU: &str = "give fast unpacking more CPU time with the chart's fastUnpack.resources";
 
 /// The time that a pod waited for the image of a pull, by its kubelet's `Pulled` event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +60,10 @@ pub struct WaitSample {
     pub ready_at_ms: u64,
     /// What the pull lacked, or pre-pulling if it lacked nothing else.
     pub lacked: WaitRemedy,
+    /// `None` also for a wait that version 0.5.0 has recorded.
+    pub unpacking: Option<UnpackKind>,
+    /// What the mirror has sent for the pull.
+    pub bytes: u64,
     pub wait: PodWait,
 }
 
@@ -89,6 +95,12 @@ pub struct PodWaits {
     pub step_ms: u64,
     /// `total` over time, until the last pull.
     pub steps: Vec<WaitStep>,
+    /// Missing if no node has tried fast unpacking in the period.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_unpack: Option<UnpackComparison>,
+    /// What to mend before the advice for single images; missing if there is nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_step: Option<String>,
 }
 
 /// The waits for all tags of an image.
@@ -217,11 +229,14 @@ impl PodWaits {
             by_name.entry(&sample.repository).or_default().push(sample);
         }
         let mut items = Vec::from_iter(by_name.into_iter().map(|(name, samples)| {
-            let remedy = WaitRemedy::of(&samples);
+            let (remedy, advice) = match WaitRemedy::of(&samples) {
+                _ if is_starved(&samples) => (WaitRemedy::FastUnpack, MORE_CPU),
+                remedy => (remedy, remedy.advice()),
+            };
             RepositoryWaits {
                 name: name.clone(),
                 remedy,
-                advice: remedy.advice().to_owned(),
+                advice: advice.to_owned(),
                 figures: WaitFigures::of_samples(&samples),
             }
         }));
@@ -249,8 +264,15 @@ impl PodWaits {
             items,
             step_ms,
             steps,
+            fast_unpack: UnpackComparison::of(samples),
+            next_step: None,
         }
     }
+}
+
+/// Whether fast unpacking has lacked CPU time in the latest pull that tells.
+fn is_starved(samples: &[&WaitSample]) -> bool {
+    samples.iter().find_map(|it| it.unpacking) == Some(UnpackKind::Starved)
 }
 
 /// Steps that are as short as the range of the samples allows, so that a trial of some minutes has a chart too.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use darner_api::pulls::unpacking::UnpackKind;
 use darner_api::pulls::views::PullView;
 use darner_api::pulls::waits::{PodWait, WaitRemedy, WaitSample};
 use darner_proto::digest::Digest;
@@ -235,6 +236,8 @@ fn new_wait(pull: &KubeletPull, record: PullRecord) -> NewWait {
         private: record.private,
         ready_at_ms: pull.ended_ms,
         lacked,
+        unpacking: UnpackKind::of(&record),
+        bytes: record.bytes.total(),
         wait: PodWait {
             namespace: pull.namespace.clone(),
             pod: pull.pod.clone(),

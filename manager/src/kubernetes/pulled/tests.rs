@@ -1,4 +1,5 @@
 use darner_api::pulls::query::{PeriodQuery, PullFilter};
+use darner_api::pulls::unpacking::UnpackKind;
 use darner_api::pulls::views::PullView;
 use darner_api::pulls::waits::{PodWait, WaitRemedy};
 use darner_proto::pulls::{FastUnpack, PullOutcome, PullProblem, PullRecord, PullsReport};
@@ -165,10 +166,15 @@ fn a_wait_is_divided_at_the_first_request_and_the_last_byte() {
         fast_unpack: Some(FastUnpack {
             layers: 8,
             duration_ms: 21_000,
-            reason: String::new(),
+            ..FastUnpack::default()
         }),
         ..served(1, END_MS - 21_500)
     });
+    let kinds = [prompt.unpacking, unpacked.unpacking];
+    assert_eq!(
+        kinds,
+        [UnpackKind::ByContainerd, UnpackKind::Fast].map(Some)
+    );
     assert_eq!(
         (unpacked.wait, unpacked.lacked),
         (prompt.wait, WaitRemedy::PrePull)

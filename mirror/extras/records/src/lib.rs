@@ -261,6 +261,7 @@ fn log(record: &PullRecord) {
         image = record.name(),
         seconds = record.duration_ms as f64 / 1000.0,
         waited_for = record.waits_ms.largest().map(WaitCause::as_str),
+        waited_for_unpacking_seconds = record.unpacking_wait_ms().map(|ms| ms as f64 / 1000.0),
         from_store = any(bytes.store),
         from_same_zone = any(bytes.same_zone),
         from_other_zone = any(bytes.other_zone),

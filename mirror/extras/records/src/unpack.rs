@@ -3,6 +3,8 @@
 //! The process that unpacks reports how many layers it leaves to containerd. Where it cannot, containerd's own requests for
 //! layers are counted instead.
 
+use std::time::Duration;
+
 use darner_proto::pulls::{FastUnpack, PullId, bounded_text};
 use darner_service::fast_unpack::{LayerCounts, UnpackObstacle};
 use darner_service::metrics::MetricsRegistry;
@@ -22,6 +24,8 @@ pub struct RecordedUnpack {
     pub counts: Option<LayerCounts>,
     pub reason: String,
     pub obstacle: UnpackObstacle,
+    /// The time in which the image has waited for unpacking, and not for its download.
+    pub waited: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -75,6 +79,7 @@ impl PullRecorder {
             counts: None,
             reason,
             obstacle: UnpackObstacle::Cancelled,
+            waited: Duration::ZERO,
         }
     }
 
@@ -100,6 +105,12 @@ impl Drop for RecordedUnpack {
             layers: self.layers,
             duration_ms: (now - self.began_at) / 1000,
             reason: bounded_text(&self.reason),
+            obstacle: if self.reason.is_empty() {
+                String::new()
+            } else {
+                self.obstacle.as_str().to_owned()
+            },
+            waited_ms: self.waited.as_millis() as u64,
         };
         let uncounted = counts.is_none().then_some(self.obstacle);
         state

@@ -31,6 +31,8 @@ pub(super) struct LayerDice {
     /// Whether to add entries that builders do not write, and that containerd may refuse too.
     is_unusual: bool,
     is_base: bool,
+    /// Decides on links with `..` after another link.
+    dots: std::vec::IntoIter<u8>,
 }
 
 impl LayerDice {
@@ -39,6 +41,7 @@ impl LayerDice {
             bytes: noise(seed, 1 << 14).into_iter(),
             is_unusual: seed.is_multiple_of(2),
             is_base: true,
+            dots: noise(!seed, 16).into_iter(),
         }
     }
 
@@ -65,6 +68,7 @@ impl LayerDice {
                 append(&mut builder, header, EntryType::Symlink, b"")?;
             }
         }
+        self.add_dots_after_link(&mut builder)?;
         for _ in 0..self.pick(&[1, 4, 10, 25]) {
             self.add_entry(&mut builder, &mut names)?;
         }
@@ -96,6 +100,29 @@ impl LayerDice {
             }
         }
         Ok(GeneratedLayer::compressed(&tar, packed))
+    }
+
+    /// `up` leads to `/deep/etc` for Linux, and to `/etc` if `..` only removes a name. Its use may be in this layer or a higher one.
+    fn add_dots_after_link(&mut self, builder: &mut Builder<Vec<u8>>) -> Result<()> {
+        let [has_links, used_by] = [(); 2].map(|()| self.dots.next().unwrap_or(0));
+        if has_links < 100 {
+            for (name, mode) in [("deep/bin/", 0o755), ("deep/etc/", 0o700), ("etc/", 0o1777)] {
+                let mut header = plain_header(name);
+                header.set_mode(mode);
+                append(builder, header, EntryType::Directory, b"")?;
+            }
+            for (name, target) in [("bin", "deep/bin"), ("up", "bin/../etc")] {
+                let mut header = plain_header(name);
+                header.set_link_name_literal(target)?;
+                append(builder, header, EntryType::Symlink, b"")?;
+            }
+        }
+        match ["up/file", "up/.wh.file", "up/new/file"].get(usize::from(used_by / 16)) {
+            Some(name) if !self.is_base => {
+                append(builder, plain_header(name), EntryType::Regular, b"")
+            }
+            _ => Ok(()),
+        }
     }
 
     fn pick<T: Clone>(&mut self, choices: &[T]) -> T {

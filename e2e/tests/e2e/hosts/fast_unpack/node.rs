@@ -189,7 +189,7 @@ impl UnpackingNode {
         Ok(())
     }
 
-    pub(super) async fn wait_until_degraded(&self, reason: &str) -> Result<()> {
+    pub(super) async fn wait_for_finding(&self, reason: &str) -> Result<()> {
         wait::until(reason, async || {
             self.mirror
                 .admin("/readyz")

@@ -271,9 +271,9 @@ impl TrackedPull {
         if self.fast_unpack.is_none() {
             self.uncounted_obstacle = Some(UnpackObstacle::NoConfig);
             self.fast_unpack = Some(FastUnpack {
-                layers: 0,
-                duration_ms: 0,
+                obstacle: UnpackObstacle::NoConfig.as_str().to_owned(),
                 reason: "containerd has not requested the image's config, which is embedded in the manifest or was on the node already".to_owned(),
+                ..FastUnpack::default()
             });
         }
         self.uncounted_obstacle

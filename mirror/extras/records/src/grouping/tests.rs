@@ -184,9 +184,8 @@ fn layers_that_fast_unpacking_abandons_count_once() {
         let mut last = node.open_range(11, 0, abandoned);
         last.layer.as_mut().unwrap().may_overlap = false;
         let outcome = FastUnpack {
-            layers: 0,
-            duration_ms: 1,
             reason: "the node is busy".to_owned(),
+            ..FastUnpack::default()
         };
         node.grouping.end_unpack(node.now, pull, outcome, None);
         node.end(&last);
