@@ -36,6 +36,7 @@ mod menu;
 mod nodes;
 mod oidc;
 mod outage;
+mod outage_pulls;
 mod overview;
 mod people;
 mod picture;

@@ -65,6 +65,7 @@ mod check;
 mod clients;
 mod cluster;
 mod keep_free;
+mod outage_files;
 mod peers;
 mod private;
 mod relay;
@@ -214,9 +215,15 @@ impl MirrorServer {
             let directory = directory(settings, &me, &identity, shutdown).await?;
             let pieces_metrics = PiecesMetrics::new(metrics);
             let offers = PrivateOffers::default();
-            let outage = OutageCover::new(&settings.registry, metrics);
+            let outage = OutageCover::new(settings, metrics);
             let checked = outage.clone();
             health.add_check("assume_down", move || checked.problem());
+            outage_files::follow(
+                settings,
+                (outage.clone(), upstreams.clone()),
+                health,
+                shutdown,
+            );
             let held = inventory(
                 &store,
                 &offers,
@@ -508,9 +515,7 @@ pub fn upstreams(
         upstreams = upstreams.and_then(|all| all.with_unnamed(role));
     }
     let routed = upstreams.and_then(|all| all.routed(&settings.routes));
-    let upstreams = routed.map_err(MirrorStartError::Upstream)?;
-    upstreams.assume_down(&settings.registry.assume_down);
-    Ok(upstreams)
+    routed.map_err(MirrorStartError::Upstream)
 }
 
 fn keep_answers(

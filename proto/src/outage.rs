@@ -11,6 +11,7 @@
 
 pub mod answer;
 pub mod changes;
+pub mod entries;
 pub mod knowledge;
 pub mod records;
 pub mod report;

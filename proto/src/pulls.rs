@@ -46,6 +46,8 @@ pub use report::{HOUR_MS, ProblemTotal, PullsReport, TrafficTotal};
 
 /// The [`PullRecord::resolution`] of a private image that was served without the registry's permission.
 pub const OPENED_IN_OUTAGE: &str = "opened_in_outage";
+/// The resolution of a private image that the client had access to before the outage.
+pub const EARLIER_GRANT: &str = "earlier_grant_in_outage";
 /// Where `[registry] listen` serves [`NodePulls`].
 pub const PULLS_PATH: &str = "/darner/pulls";
 /// Where `[registry] listen` serves [`DiskUsage`].
@@ -239,6 +241,12 @@ impl PullId {
 }
 
 impl PullRecord {
+    /// Whether the image's name was resolved without its registry.
+    pub fn is_served_in_outage(&self) -> bool {
+        self.resolution.starts_with("stale_")
+            || [OPENED_IN_OUTAGE, EARLIER_GRANT].contains(&self.resolution.as_str())
+    }
+
     /// The time that the pull has waited for fast unpacking, if that is its longest wait.
     pub fn unpacking_wait_ms(&self) -> Option<u64> {
         let waited = self.fast_unpack.as_ref()?.waited_ms.min(self.duration_ms);

@@ -3051,6 +3051,8 @@ pub struct OutageReport {
     /// The node takes public tags from mirrors while their registry is down, if the seeds have no record.
     #[prost(bool, tag = "5")]
     pub takes_tags_from_mirrors: bool,
+    #[prost(bool, tag = "6")]
+    pub gossip: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepositoryStanding {
@@ -3114,6 +3116,8 @@ pub struct ImageStanding {
     pub in_use: bool,
     #[prost(message, repeated, tag = "6")]
     pub platforms: ::prost::alloc::vec::Vec<PlatformStanding>,
+    #[prost(bool, tag = "7")]
+    pub preloaded: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlatformStanding {

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use darner_api::outage::{OutageForecast, OutageQuery, OutageVerdict};
+use darner_proto::imports::some_names;
 use reqwest::Method;
 
 use super::cells::printable;
@@ -59,6 +60,10 @@ fn lines(forecast: &OutageForecast) -> Vec<String> {
                 .iter()
                 .map(|remedy| format!("         to do: {remedy}")),
         );
+    }
+    if !forecast.preloaded.is_empty() {
+        let names = some_names(&forecast.preloaded);
+        lines.push(format!("preloaded on all nodes, so not counted: {names}"));
     }
     lines.extend(
         forecast

@@ -115,6 +115,7 @@ fn snapshot(count: usize) -> Result<HoldingsSnapshot> {
             is_linked: false,
             is_blocked: false,
             is_in_use: true,
+            is_preloaded: false,
             platforms: vec![PlatformStanding {
                 digest,
                 blobs: BLOBS,

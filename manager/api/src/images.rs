@@ -245,7 +245,8 @@ pub enum RolloutTag {
     Confirmed,
     /// The registry has no such tag.
     NotFound,
-    /// No node could ask. The answer is for what nodes last heard, and is never `done`.
+    /// No node could ask. With `digest`, the answer is for the latest pull of a private tag. Otherwise it is for what nodes
+    /// last heard, and is never `done`.
     Unconfirmed,
 }
 

@@ -29,6 +29,9 @@ pub struct OutageForecast {
     pub pullable: usize,
     /// The images by name.
     pub items: Vec<ImageForecast>,
+    /// Images that all nodes had before their mirrors, and not from a registry, such as the pause image. They have no verdict.
+    #[serde(default)]
+    pub preloaded: Vec<String>,
     /// Risks that change no image's verdict.
     pub warnings: Vec<OutageWarning>,
 }
@@ -97,7 +100,7 @@ pub enum OutageCause {
     Blocked,
     /// Nodes that would have a say have not reported.
     NodesSilent,
-    /// The cluster has no scheduler.
+    /// The cluster has neither a scheduler nor gossip.
     NoScheduler,
     /// No seed knows the tag, and mirrors are trusted only if the seeds decline the registry.
     SeedsMayDecline,

@@ -74,6 +74,7 @@ async fn page(
         main: html! {
             (answer(forecast, &html! {}))
             p { "This predicts a pull on a new node, without credentials, if the registries had failed when you loaded the page." }
+            @if !forecast.preloaded.is_empty() { p { strong { "Preloaded on all nodes, so not counted: " } (forecast.preloaded.join(", ")) } }
             @for warning in &forecast.warnings { p { strong { "Warning: " } (warning.text) } }
             (listing.table("Images", columns, SORTS, images.items.iter().map(row), &html! { "No image matches." }))
             (next_page_link(&listing.path(), images.next.as_deref()))

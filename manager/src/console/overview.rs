@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
+use super::outage_pulls::OutagePulls;
 use super::picture::chart::{ChartQuery, ChartSteps, chart, spans};
 use super::picture::{self, BarPart, Traffic};
 use super::swarm::SwarmActivity;
@@ -51,6 +52,7 @@ struct PullDigest {
     recent: Vec<SizedPull>,
     swarm: SwarmActivity,
     bypasses: BypassList,
+    outage: Option<OutagePulls>,
     /// With the time at which they were read.
     waits: (Instant, PodWaits),
 }
@@ -79,6 +81,7 @@ impl PullDigest {
                 .without_preheats(),
             recent: pulls::latest(api, visit, None, PULLS).await?,
             bypasses: operations::pulls::bypasses(api, visit.authorized()?, week()).await?,
+            outage: OutagePulls::read(api, visit).await?,
             // After the totals, so that a pull that ends meanwhile does not count twice.
             swarm: SwarmActivity::read(api, visit, before.map(|it| &it.swarm)).await?,
             read_at: Instant::now(),
@@ -123,6 +126,7 @@ pub(super) async fn show(
                 actions: html! { @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) } },
                 main: html! {
                     (health(&now))
+                    div { @if let Some(outage) = pulled.outage { (outage.draw()) } }
                     div.overview { (headline(&now, saving)) }
                     (attention(&now.problems, &pulled.bypasses))
                     (pulled.swarm.draw())
@@ -191,6 +195,7 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
             "Nodes up",
             format!("{up} of {all}"),
             match all.saturating_sub(up) {
+                0 if now.seeds == 0 => text::count(now.schedulers, "scheduler", "schedulers"),
                 0 => format!(
                     "{}, {}",
                     text::count(now.seeds, "seed", "seeds"),

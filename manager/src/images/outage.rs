@@ -60,6 +60,10 @@ enum CauseDetail {
     NeverAnswered,
     UnknownToSeeds,
     Expired,
+    /// No registry has sent or refused the image, which is therefore not known to be private.
+    Unasked,
+    /// The same, and every node has it from its machine image, as a new one would.
+    Preloaded,
 }
 
 /// The result for one name in one cluster.
@@ -73,6 +77,8 @@ struct NameForecast<'a> {
     is_in_use: bool,
     /// It was public, and the registry no longer has it.
     is_deleted: bool,
+    /// Whether its cluster has seeds.
+    has_seeds: bool,
     /// The number of nodes that would give out its scarcest layer.
     outcome: Result<usize, OutageCause>,
     detail: Option<CauseDetail>,
@@ -95,6 +101,7 @@ impl NameForecast<'_> {
     /// The lower, the worse.
     fn rank(&self) -> (u8, usize) {
         match self.outcome {
+            _ if self.detail == Some(CauseDetail::Preloaded) => (3, 0),
             Err(cause) => (u8::from(cause.verdict() == OutageVerdict::Unknown), 0),
             Ok(holders) => (2, holders),
         }
@@ -128,6 +135,7 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
                     is_private: *is_private,
                     is_in_use: true,
                     is_deleted: false,
+                    has_seeds: false,
                     outcome: Err(OutageCause::LayersMissing),
                     detail: Some(CauseDetail::Bypassed),
                 });
@@ -142,6 +150,9 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
                 .as_deref()
                 .is_none_or(|wanted| is_named(text, found, wanted))
     });
+
+    let preloaded = names.extract_if(.., |_, it| it.detail == Some(CauseDetail::Preloaded));
+    let preloaded = Vec::from_iter(preloaded.map(|it| it.0));
 
     let is_silent = |node: &&ForecastNode| node.report.as_ref().is_none_or(|it| it.is_truncated);
     let silent = Vec::from_iter(
@@ -165,23 +176,30 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
     let count = |verdict| items.iter().filter(|it| it.verdict == verdict).count();
     let (pullable, failing) = (count(OutageVerdict::Yes), count(OutageVerdict::No));
     // A whole name matches no further image that is hidden or not reported.
-    let is_complete = question
-        .name
-        .as_deref()
-        .is_some_and(|name| items.iter().any(|it| it.image == name))
-        || silent.is_empty() && question.visibility == Visibility::All;
+    let is_complete = question.name.as_deref().is_some_and(|name| {
+        items
+            .iter()
+            .map(|it| &it.image)
+            .chain(&preloaded)
+            .any(|it| it == name)
+    }) || silent.is_empty() && question.visibility == Visibility::All;
     OutageForecast {
         verdict: match items.len() {
             _ if failing > 0 => OutageVerdict::No,
+            0 if is_complete && !preloaded.is_empty() => OutageVerdict::Yes,
             0 if is_complete && question.name.is_some() => OutageVerdict::No,
             all @ 1.. if all == pullable && is_complete => OutageVerdict::Yes,
             _ => OutageVerdict::Unknown,
         },
-        summary: texts::summary(items.len(), pullable, failing, question.name.is_some()),
+        summary: match items.len() {
+            0 if !preloaded.is_empty() => texts::ONLY_PRELOADED.to_owned(),
+            images => texts::summary(images, pullable, failing, question.name.is_some()),
+        },
         assumption: texts::ASSUMPTION.to_owned(),
         images: items.len(),
         pullable,
         items,
+        preloaded,
         warnings,
     }
 }

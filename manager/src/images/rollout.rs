@@ -67,7 +67,8 @@ impl RolloutTarget {
                         && Revision::of_repository(row.repository()).as_ref() == Some(&*model)
                 });
             }
-            (None, Reference::Digest(digest), _) | (None, _, Some(TagMeaning::Digest(digest))) => {
+            (None, Reference::Digest(digest), _)
+            | (None, _, Some(TagMeaning::Digest(digest) | TagMeaning::LatestPull(digest))) => {
                 rows = list(ImageFilter {
                     digests: vec![*digest],
                     ..ImageFilter::default()
@@ -96,10 +97,13 @@ impl RolloutTarget {
         })
     }
 
-    /// The digest in the name, or the one that the registry has confirmed.
+    /// The digest in the name, or the one that the tag is known to resolve to.
     fn digest(&self) -> Option<Digest> {
         match (&self.name.reference, &self.meaning) {
-            (Reference::Digest(digest), _) | (_, Some(TagMeaning::Digest(digest))) => Some(*digest),
+            (Reference::Digest(digest), _)
+            | (_, Some(TagMeaning::Digest(digest) | TagMeaning::LatestPull(digest))) => {
+                Some(*digest)
+            }
             _ => None,
         }
     }
@@ -233,6 +237,13 @@ impl RolloutTarget {
                 (rollout.tag, rollout.digest) =
                     (Some(RolloutTag::Confirmed), Some(digest.to_string()));
                 rollout.summary += &format!("; the tag resolves to {digest}");
+            }
+            (Some(TagMeaning::LatestPull(digest)), _) => {
+                (rollout.tag, rollout.digest) =
+                    (Some(RolloutTag::Unconfirmed), Some(digest.to_string()));
+                rollout.summary += &format!(
+                    "; the tag is private, so this is for the digest of its latest pull, {digest}"
+                );
             }
             (Some(TagMeaning::NoSuchTag), _) => {
                 (rollout.tag, rollout.certain) = (Some(RolloutTag::NotFound), true);

@@ -28,6 +28,8 @@ const TIMEOUT: Duration = Duration::from_secs(12);
 pub enum TagMeaning {
     Digest(Digest),
     NoSuchTag,
+    /// No node can ask for the private tag, and its latest pull has got this digest.
+    LatestPull(Digest),
     /// With the reason.
     Unknown(String),
 }

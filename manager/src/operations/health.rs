@@ -28,6 +28,8 @@ const MAX_SHORTCOMINGS: usize = 20;
 const MAX_NAMED: usize = 5;
 /// The longest time from a failed read until it is counted here.
 const REPORT_LAG_MS: u64 = 15_000;
+/// The parts of a node that are degraded in an outage.
+const OUTAGE_PARTS: [&str; 3] = ["registry", "upstreams", "assume_down"];
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeCount {
@@ -104,10 +106,14 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
         .members
         .with_state(|it| HealthFacts::new(it, visibility));
     let pending = api.mirror_pods.as_ref().map(|it| it.pending(now_ms()));
-    let mut problems = member_problems(&facts, pending.as_deref());
+    let mut problems = member_problems(&facts, pending.as_deref(), has_gossip(api, &facts));
     api.counters.with_state(|board| {
         // A registry that is down comes before the nodes that cannot connect to it.
-        problems.extend(registry_problems(board, crate::time::now()));
+        problems.extend(registry_problems(
+            board,
+            facts.seeds > 0,
+            crate::time::now(),
+        ));
         problems.extend(reported_problems(board));
     });
     let unconfirmed = some_names(api.imports.lists().differences());
@@ -172,6 +178,36 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
     problems
 }
 
+/// Whether mirrors stand in for missing schedulers, as far as the nodes' reports to this manager tell.
+fn has_gossip(api: &Api, facts: &HealthFacts) -> bool {
+    if facts.schedulers > 0 && facts.unscheduled.is_empty() {
+        return false;
+    }
+    let up: Vec<_> = api.members.with_state(|members| {
+        let up = members
+            .nodes()
+            .filter(|(_, presence)| *presence == NodePresence::Up);
+        up.map(|(record, _)| MemberKey::of(&record.host)).collect()
+    });
+    api.images.with_state(|catalog| {
+        let mut reports = up
+            .iter()
+            .filter_map(|key| catalog.outage_report(key))
+            .peekable();
+        reports.peek().is_some() && reports.all(|it| it.has_gossip)
+    })
+}
+
+/// Whether nodes serve held images, or fail to read a registry.
+pub(crate) fn is_in_outage(api: &Api) -> bool {
+    api.counters.with_state(|board| {
+        let mut registries = board.totals().upstreams.keys();
+        let mut parts = board.shortcomings_by_kind().into_keys();
+        registries.any(|it| board.failed_reads(it).is_some())
+            || parts.any(|it| OUTAGE_PARTS.contains(&it.part.as_str()))
+    })
+}
+
 /// What members lack by their own judgement, the most frequent first, and notes last.
 fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
@@ -220,7 +256,11 @@ fn pending_problems(pending: &[PendingMirror]) -> impl Iterator<Item = Finding> 
 }
 
 /// `pending` is `None` outside Kubernetes.
-fn member_problems(facts: &HealthFacts, pending: Option<&[PendingMirror]>) -> Vec<Finding> {
+fn member_problems(
+    facts: &HealthFacts,
+    pending: Option<&[PendingMirror]>,
+    has_gossip: bool,
+) -> Vec<Finding> {
     let NodeCount { up, away, down, .. } = &facts.nodes;
     let remedy = |on_hosts, on_kubernetes| pending.map_or(on_hosts, |_| on_kubernetes);
     let mut problems = Vec::from_iter(pending_problems(pending.unwrap_or_default()));
@@ -274,18 +314,28 @@ fn member_problems(facts: &HealthFacts, pending: Option<&[PendingMirror]>) -> Ve
         );
     }
     if facts.schedulers == 0 {
-        let what = "no scheduler is up: nodes read from registries by themselves";
+        let (level, what) = if has_gossip {
+            (
+                Level::Note,
+                "no scheduler is up, so nodes find each other by gossip",
+            )
+        } else {
+            (
+                Level::Warning,
+                "no scheduler is up: nodes read from registries by themselves",
+            )
+        };
         let next = remedy(
             "start one: darner scheduler",
             "check the scheduler's pod with kubectl, and the chart's scheduler.replicas",
         );
         problems.push(
-            Finding::warning("no_scheduler", "", what)
+            Finding::new(level, "no_scheduler", "", what)
                 .fix(next)
                 .page("/nodes"),
         );
     }
-    if facts.schedulers > 0 {
+    if facts.schedulers > 0 && !has_gossip {
         problems.extend(facts.unscheduled.iter().map(|name| {
             let what = format!(
                 "cluster {name} has no scheduler of its own: its nodes keep using those they knew"
@@ -293,14 +343,13 @@ fn member_problems(facts: &HealthFacts, pending: Option<&[PendingMirror]>) -> Ve
             Finding::warning("no_scheduler", name, what).page(format!("/clusters/{name}"))
         }));
     }
-    if facts.seeds == 0 && *up > 1 {
-        let what = "no seed: ordinary mirrors read from registries for one another";
-        problems.push(Finding::note("no_seed", "", what).page("/nodes"));
-    }
     problems
 }
 
-fn registry_problems(board: &CounterBoard, now: i64) -> Vec<Finding> {
+fn registry_problems(board: &CounterBoard, has_seeds: bool, now: i64) -> Vec<Finding> {
+    let readers = if has_seeds { "seeds" } else { "mirrors" };
+    let give_account =
+        format!("give the {readers} an account of the registry, which has a higher limit");
     let quotas = board.quotas();
     let now = u64::try_from(now).unwrap_or(0) / 1000;
     let mut problems = Vec::new();
@@ -319,14 +368,12 @@ fn registry_problems(board: &CounterBoard, now: i64) -> Vec<Finding> {
         } else if quota.quiet_until > now {
             let until = crate::users::clock(quota.quiet_until * 1000);
             let what = format!("{registry} limits requests until {until} UTC or later");
-            Finding::warning("registry_limits", registry.as_str(), what)
-                .fix("give the seeds an account of the registry, which has a higher limit")
+            Finding::warning("registry_limits", registry.as_str(), what).fix(&give_account)
         } else if quota.remaining == Some(0) {
             let until = quota.resets_at.map(|at| crate::users::clock(at * 1000));
             let until = until.map_or_else(String::new, |at| format!(" until {at} UTC"));
             let what = format!("the rate limit of {registry} is used up{until}");
-            Finding::warning("registry_limits", registry.as_str(), what)
-                .fix("give the seeds an account of the registry, which has a higher limit")
+            Finding::warning("registry_limits", registry.as_str(), what).fix(&give_account)
         } else {
             continue;
         };

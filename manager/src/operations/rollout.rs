@@ -9,10 +9,12 @@ use std::time::Duration;
 use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutState, RolloutTag};
 use darner_api::members::{MemberQuery, NodeRole};
 use darner_api::pulls::views::{PullView, count_text};
+use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
+use darner_proto::pulls::PullProblem;
 use darner_service::clock::now_ms;
 use tokio::time::{Instant, sleep};
 
@@ -95,11 +97,32 @@ pub(crate) async fn check_tag(
     }
     // Nodes ask with their own credentials, which must show a viewer no private name.
     let may_ask = may_know_of(api, visibility, &name.repository);
-    Ok(Some(if may_ask {
-        api.jobs.check_tag(name).await
-    } else {
-        TagMeaning::Unknown("that needs an operator's permissions".to_owned())
-    }))
+    if !may_ask {
+        return Ok(Some(TagMeaning::Unknown(
+            "that needs an operator's permissions".to_owned(),
+        )));
+    }
+    let meaning = api.jobs.check_tag(name.clone()).await;
+    if let TagMeaning::Unknown(_) = meaning
+        && let Ok(pulls) = api.pulls.of_repository(visibility, &name.repository).await
+        && let Some(digest) = latest_private_pull(&name, &pulls)
+    {
+        return Ok(Some(TagMeaning::LatestPull(digest)));
+    }
+    Ok(Some(meaning))
+}
+
+/// `pulls` has the latest first. Nodes have no credentials for most private images, so only a pod's pull shows what a tag resolves to.
+fn latest_private_pull(name: &ImageName, pulls: &[PullView]) -> Option<Digest> {
+    let of_name = pulls.iter().map(|it| &it.record).filter(|it| {
+        it.repository == name.repository
+            && it.tag.clone().map(Reference::Tag).as_ref() == Some(&name.reference)
+    });
+    // Only an event, which tenants can forge, stands behind a pull that began before its mirror.
+    let mut resolved =
+        of_name.filter(|it| it.problem != Some(PullProblem::NotReady) && it.digest.is_some());
+    let latest = resolved.next().filter(|it| it.private)?;
+    latest.index.or(latest.digest)
 }
 
 /// Without a `meaning`, a tag resolves to what nodes last heard.

@@ -33,11 +33,12 @@ use std::sync::Arc;
 use darner_mirror_upstream::{PrivateOpening, RegistryReach, Upstream};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository};
-use darner_proto::outage::scope::{RepositoryPattern, is_listed};
+use darner_proto::outage::entries::OutageEntries;
+use darner_proto::outage::scope::is_listed;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::RegistrySettings;
+use darner_service::settings::Settings;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, header};
 use parking_lot::Mutex;
@@ -63,8 +64,10 @@ pub struct OutageCover(Arc<OutageCoverInner>);
 
 #[derive(Debug)]
 struct OutageCoverInner {
-    patterns: Vec<RepositoryPattern>,
-    assumed_down: Vec<RegistryName>,
+    entries: watch::Sender<OutageEntries>,
+    /// Those of the settings.
+    always_down: Vec<RegistryName>,
+    has_gossip: bool,
     announced: Mutex<HashSet<Digest>>,
     runtime: watch::Sender<Arc<RuntimeView>>,
     opened: Family<ReceiverLabel, Counter>,
@@ -76,7 +79,8 @@ struct ReceiverLabel {
 }
 
 impl OutageCover {
-    pub fn new(settings: &RegistrySettings, metrics: &MetricsRegistry) -> Self {
+    /// It opens nothing before [`OutageCover::set_entries`].
+    pub fn new(settings: &Settings, metrics: &MetricsRegistry) -> Self {
         let opened = Family::default();
         metrics.register(|registry| {
             registry.register(
@@ -85,21 +89,27 @@ impl OutageCover {
                 opened.clone(),
             );
         });
-        if !settings.open_in_outage.is_empty() {
+        Self(Arc::new(OutageCoverInner {
+            entries: watch::Sender::default(),
+            always_down: settings.registry.assume_down.clone(),
+            has_gossip: settings.gossip.enabled,
+            announced: Mutex::default(),
+            runtime: watch::Sender::default(),
+            opened,
+        }))
+    }
+
+    /// Replaces `open_in_outage` and `assume_down` for all later requests.
+    pub fn set_entries(&self, entries: OutageEntries) {
+        if entries.open_in_outage != self.0.entries.borrow().open_in_outage {
             let repositories =
-                Vec::from_iter(settings.open_in_outage.iter().map(ToString::to_string)).join(", ");
+                Vec::from_iter(entries.open_in_outage.iter().map(ToString::to_string)).join(", ");
             tracing::info!(
                 repositories,
                 "while their registry is down, every client of this node may pull these repositories"
             );
         }
-        Self(Arc::new(OutageCoverInner {
-            patterns: settings.open_in_outage.clone(),
-            assumed_down: settings.assume_down.clone(),
-            announced: Mutex::default(),
-            runtime: watch::Sender::default(),
-            opened,
-        }))
+        self.0.entries.send_replace(entries);
     }
 
     /// The keys under which schedulers name this node as a holder.
@@ -121,7 +131,7 @@ impl OutageCover {
 
     /// Nothing ends `assume_down` by itself, so it degrades the node's health.
     pub fn problem(&self) -> Option<String> {
-        let names = Vec::from_iter(self.0.assumed_down.iter().map(RegistryName::as_str)).join(", ");
+        let names = Vec::from_iter(self.0.always_down.iter().map(RegistryName::as_str)).join(", ");
         (!names.is_empty()).then(|| {
             format!("[registry] assume_down (the chart's assumeDown) takes {names} for down, so every client gets its held public images and those of open_in_outage despite a 401; remove it when the outage is over")
         })
@@ -135,14 +145,18 @@ impl OutageCover {
     }
 
     fn is_assumed_down(&self, upstream: &Upstream) -> bool {
-        self.0.assumed_down.contains(upstream.name())
+        self.0
+            .entries
+            .borrow()
+            .assume_down
+            .contains(upstream.name())
     }
 }
 
 impl ContentService {
     pub(crate) fn opens_in_outage(&self, repository: &Repository) -> bool {
         self.0.private.is_some()
-            && is_listed(&self.0.outage.0.patterns, repository)
+            && is_listed(&self.0.outage.0.entries.borrow().open_in_outage, repository)
             && !self.is_repository_blocked(repository)
     }
 

@@ -75,7 +75,7 @@ impl ResolutionReason {
             Self::Imported => "imported",
             Self::GrantedPublic => "granted_public",
             Self::GrantedPrivate => "granted_private",
-            Self::EarlierGrant => "earlier_grant_in_outage",
+            Self::EarlierGrant => darner_proto::pulls::EARLIER_GRANT,
             Self::OpenedInOutage => OPENED_IN_OUTAGE,
             Self::WithdrawnBeforeOutage => "withdrawn_before_outage",
             Self::HoldersDisagree => "holders_disagree_in_outage",

@@ -48,6 +48,17 @@ pub(crate) async fn serve(request: Request<Body>) -> Response<Body> {
         .await
 }
 
+impl RegistryCall<'_> {
+    /// After the mirror has failed, a runtime fetches by digest only if it has resolved the name at the registry.
+    fn shows_registry_works(&self) -> bool {
+        !self.is_head()
+            && matches!(
+                self.request.object,
+                RequestedObject::Blob(_) | RequestedObject::Manifest(Reference::Digest(_))
+            )
+    }
+}
+
 impl RegistryFront {
     /// Adds the mirror's challenge to a 401, and applies the client's conditions.
     pub(crate) async fn complete(
@@ -287,7 +298,10 @@ impl RegistryFront {
                 self.failed(RequestFailure::Resolve);
                 let upstream = self.upstreams.get(&repository.registry);
                 let problem = self.connect_problem(call, cause);
-                if upstream.is_none_or(|upstream| upstream.status(None).is_out_of_reach) {
+                let is_unanswered = matches!(cause, FailureCause::TimedOut | FailureCause::Pending);
+                if upstream
+                    .is_none_or(|it| it.needs_settings(is_unanswered, call.shows_registry_works()))
+                {
                     call.record_problem(
                         PullProblem::NotMirrored,
                         problem.as_ref().unwrap_or(&detail),
@@ -310,14 +324,9 @@ impl RegistryFront {
         ) {
             return None;
         }
-        // A runtime fetches by digest when it has resolved the name at the registry.
-        let is_real = !call.is_head()
-            && matches!(
-                call.request.object,
-                RequestedObject::Blob(_) | RequestedObject::Manifest(Reference::Digest(_))
-            );
         let upstream = self.upstreams.get(&call.request.repository.registry)?;
-        self.upstreams.report_refusal(&upstream, is_real)
+        self.upstreams
+            .report_refusal(&upstream, call.shows_registry_works())
     }
 
     fn block(&self, call: &RegistryCall<'_>) -> RegistryRefusal {

@@ -67,14 +67,14 @@ pub(super) struct ConnectFailure {
 }
 
 #[derive(Debug)]
-pub(super) struct HostContacts {
+pub(crate) struct HostContacts {
     registry: Arc<HostContact>,
     /// The most recently used first.
     others: Mutex<VecDeque<Arc<HostContact>>>,
 }
 
 #[derive(Debug)]
-pub(super) struct HostContact {
+pub(crate) struct HostContact {
     role: HostRole,
     /// What a probe requests.
     url: Url,
@@ -183,7 +183,7 @@ impl HostContacts {
     }
 
     /// The registry's own host if its last connection has failed, else another such host.
-    fn failing(&self) -> Option<Arc<HostContact>> {
+    pub(crate) fn failing(&self) -> Option<Arc<HostContact>> {
         let others = self.others.lock();
         let mut all = std::iter::once(&self.registry).chain(others.iter());
         all.find(|one| one.failure().is_some()).cloned()
@@ -301,7 +301,7 @@ impl HostContact {
     }
 
     /// Why the last connection has failed, and whether the host has ever answered.
-    fn failure(&self) -> Option<(ConnectCause, bool)> {
+    pub(crate) fn failure(&self) -> Option<(ConnectCause, bool)> {
         let state = self.state.lock();
         Some((state.cause()?, state.answered_at().is_some()))
     }
@@ -378,7 +378,7 @@ impl HostContact {
 }
 
 impl Upstream {
-    fn contacts(&self) -> &HostContacts {
+    pub(crate) fn contacts(&self) -> &HostContacts {
         &self.inner.registry.transport.failures.hosts
     }
 

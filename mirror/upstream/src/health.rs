@@ -53,7 +53,7 @@ pub trait ManifestKnowledge: fmt::Debug + Send + Sync {
 /// What the registries of one node share.
 #[derive(Debug, Default)]
 pub(crate) struct HealthContext {
-    assumed_down: OnceLock<Vec<RegistryName>>,
+    assumed_down: Mutex<Vec<RegistryName>>,
     /// Weak, since its owner holds the registries.
     knowledge: OnceLock<Weak<dyn ManifestKnowledge>>,
     answered: AnsweredRegistries,
@@ -101,7 +101,7 @@ impl HealthOwner {
     }
 
     fn assumed(&self) -> Option<RegistryHealth> {
-        let is_assumed = self.context.assumed_down.get()?.contains(&self.registry);
+        let is_assumed = self.context.assumed_down.lock().contains(&self.registry);
         is_assumed.then_some(RegistryHealth::Down(DownCause::Assumed))
     }
 
@@ -190,12 +190,9 @@ impl Upstream {
 }
 
 impl Upstreams {
-    /// These registries count as down without a probe.
+    /// From now on, exactly these registries count as down without a probe.
     pub fn assume_down(&self, registries: &[RegistryName]) {
-        self.factory
-            .health
-            .assumed_down
-            .get_or_init(|| registries.to_vec());
+        *self.factory.health.assumed_down.lock() = registries.to_vec();
     }
 
     pub fn probe_manifests_of(&self, knowledge: Weak<dyn ManifestKnowledge>) {

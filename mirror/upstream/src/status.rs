@@ -5,6 +5,7 @@ use std::time::Duration;
 use darner_proto::name::RepositoryName;
 use tokio::time::Instant;
 
+use crate::contact::ConnectCause;
 use crate::{RegistryHealth, Upstream};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,5 +70,20 @@ impl Upstream {
             health: self.inner.registry.health.last(),
             has_answered: self.inner.registry.health.has_answered(),
         }
+    }
+
+    /// Whether a failed request shows that the registry needs an entry in the settings. A node that has joined during an outage has
+    /// never reached the registry either. So unless TLS has failed, that takes a sign that it `works_for_runtime`.
+    pub fn needs_settings(&self, has_timed_out: bool, works_for_runtime: bool) -> bool {
+        use ConnectCause::{ExpiredCertificate, Proxy, Refused, Silence, UnknownName};
+        let status = self.status(None);
+        let cause = self.contacts().failing().and_then(|it| it.failure());
+        let may_be_outage = cause.map_or(has_timed_out, |(cause, _)| {
+            matches!(
+                cause,
+                UnknownName | Silence | Refused | ExpiredCertificate | Proxy
+            )
+        });
+        status.is_out_of_reach && (!may_be_outage || works_for_runtime && !status.has_answered)
     }
 }

@@ -271,6 +271,7 @@ impl OutageReport {
         self.open_in_outage = added.open_in_outage;
         self.is_truncated = added.is_truncated;
         self.takes_tags_from_mirrors = added.takes_tags_from_mirrors;
+        self.has_gossip = added.has_gossip;
     }
 
     fn standing_like(&mut self, other: &RepositoryStanding) -> Option<&mut RepositoryStanding> {
@@ -346,6 +347,7 @@ mod tests {
                     is_linked: false,
                     is_blocked: false,
                     is_in_use: false,
+                    is_preloaded: false,
                     platforms: Vec::new(),
                 }),
                 2 => standing.withdrawn.push((name.reference, value.into())),
@@ -354,7 +356,7 @@ mod tests {
                     .push((Reference::Digest(digest), value.into())),
                 4 => standing.public_ms = value.into(),
                 5 => report.unnamed.push(digest),
-                _ => report.takes_tags_from_mirrors = value == 0,
+                _ => (report.takes_tags_from_mirrors, report.has_gossip) = (value == 0, value == 1),
             }
         }
         report.fit(MAX_REPORT_BYTES);

@@ -27,6 +27,8 @@ pub struct OutageReport {
     pub is_truncated: bool,
     /// False with `tags_only_from_seeds`, and for versions up to 0.5.0.
     pub takes_tags_from_mirrors: bool,
+    /// The node finds holders also while no scheduler is up.
+    pub has_gossip: bool,
 }
 
 /// Which rules give out a repository's images. One repository may have several kinds.
@@ -83,6 +85,8 @@ pub struct ImageStanding {
     pub is_blocked: bool,
     /// The node's runtime has it, as far as the node can tell.
     pub is_in_use: bool,
+    /// containerd has it without a source label, as after an import, and no registry has sent it to the node.
+    pub is_preloaded: bool,
     /// The platforms of which the node has more than the manifest.
     pub platforms: Vec<PlatformStanding>,
 }
@@ -166,6 +170,7 @@ impl From<&OutageReport> for wire::OutageReport {
             unnamed: report.unnamed.iter().map(digest).collect(),
             truncated: report.is_truncated,
             takes_tags_from_mirrors: report.takes_tags_from_mirrors,
+            gossip: report.has_gossip,
         }
     }
 }
@@ -184,6 +189,7 @@ impl TryFrom<wire::OutageReport> for OutageReport {
             repositories: all(report.repositories)?,
             is_truncated: report.truncated,
             takes_tags_from_mirrors: report.takes_tags_from_mirrors,
+            has_gossip: report.gossip,
         })
     }
 }
@@ -290,6 +296,7 @@ impl From<&ImageStanding> for wire::ImageStanding {
             linked: image.is_linked,
             blocked: image.is_blocked,
             in_use: image.is_in_use,
+            preloaded: image.is_preloaded,
             platforms: image.platforms.iter().map(platform).collect(),
         }
     }
@@ -305,6 +312,7 @@ impl TryFrom<wire::ImageStanding> for ImageStanding {
             is_linked: image.linked,
             is_blocked: image.blocked,
             is_in_use: image.in_use,
+            is_preloaded: image.preloaded,
             platforms: all(image.platforms)?,
         })
     }
@@ -360,6 +368,7 @@ mod tests {
                 is_linked: false,
                 is_blocked: false,
                 is_in_use: true,
+                is_preloaded: true,
                 platforms: vec![platform],
             }],
             withdrawn: vec![(name.reference, 5), (Reference::Digest(digest), 6)],
@@ -398,6 +407,7 @@ mod tests {
                 unnamed: vec![Digest::sha256(b"b")],
                 is_truncated: true,
                 takes_tags_from_mirrors: true,
+                has_gossip: true,
             };
             let mut bytes = wire::OutageReport::from(&report).encode_to_vec();
             prop_assert_eq!(parse(&bytes), Some(report));

@@ -125,6 +125,9 @@ settings! {
         /// Registries that count as down without a probe. Their 401 is a failure, so held public images and those of
         /// `open_in_outage` are served. The node is degraded while this is set.
         assume_down: Vec<RegistryName> = value(List, parse::names).or_empty(),
+        /// A directory with the optional files `open_in_outage` and `assume_down`, which add entries to those settings without
+        /// a restart.
+        outage_directory: PathBuf = path().or("/etc/darner-outage"),
         /// Where seeds read a registry, takes its public tags only from them, even while it is down. Then a compromised mirror
         /// cannot forge a tag, and a tag that no seed knows fails in an outage. Set it on all mirrors and seeds.
         tags_only_from_seeds: bool = boolean().or(false),

@@ -1,6 +1,7 @@
 //! `[registry] open_in_outage` and `assume_down`: what they open, to which client, and when.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -428,6 +429,49 @@ fn the_settings_work_when_they_are_first_set_while_the_registry_refuses() {
         pull_without_login(&cluster.mirrors[1], &listed).await?;
         check_is_closed_at(&cluster.mirrors[1], &other).await?;
         until_printed(scene, &["status"], 3, "assume_down").await
+    });
+}
+
+#[test]
+fn a_file_opens_images_without_a_restart_until_it_is_deleted() {
+    scene::run("outage_files", async |scene| {
+        let company = Company::start();
+        let (listed, other) = (
+            company.push("team/app", &["a"]),
+            company.push("bank/app", &["b"]),
+        );
+        let directory = scene.path("outage");
+        let with_files = |_: &str, settings: TestSettings| {
+            settings.set("registry.outage_directory", directory.display().to_string())
+        };
+        let cluster = company.cluster(scene, 3, with_files).await?;
+        operator::set_up(scene, &cluster.manager)?;
+        pull_as_member(&cluster.mirrors[0], &listed).await?;
+        pull_as_member(&cluster.mirrors[0], &other).await?;
+        company.fail(Some((503, "")));
+        check_is_closed_at(&cluster.mirrors[1], &listed).await?;
+
+        let file = scene.path("new-file");
+        fs::write(&file, format!("no-registry {LISTED}\n"))?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
+        fs::create_dir(&directory)?;
+        fs::rename(file, directory.join("open_in_outage"))?;
+        pull_without_login(&cluster.mirrors[1], &listed).await?;
+        check_is_closed_at(&cluster.mirrors[1], &other).await?;
+        until_printed(scene, &["status"], 3, "the wrong entry \"no-registry\"").await?;
+
+        fs::remove_dir_all(&directory)?;
+        for node in &cluster.mirrors {
+            let has_noticed = async || {
+                let metrics = node.metrics().await.ok()?;
+                (metrics.sum("darner_degraded", r#"part="outage_files""#) == 0.0).then_some(())
+            };
+            wait::until("the node's health", has_noticed).await?;
+        }
+        for node in &cluster.mirrors {
+            check_is_closed_at(node, &listed).await?;
+        }
+        Ok(())
     });
 }
 

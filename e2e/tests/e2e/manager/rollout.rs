@@ -192,6 +192,8 @@ fn private_images_count_while_containerd_has_them() {
             &[&mirrored.repository],
         )
         .await?;
+        let of_tag = format!("rollout {}", mirrored.reference(NAME));
+        prints(scene, &of_tag, 0, &["1 of 1", "its latest pull"]).await?;
         // The store's report may come after those of the runtime and the pull.
         prints(scene, "images", 0, &[&mirrored.repository]).await?;
         run_json(

@@ -77,6 +77,7 @@ impl<'a> ClusterReports<'a> {
             .filter(|it| !is_seed(it) || !has_mirrors)
             .filter_map(|it| it.report.as_deref());
         let takes_tags_from_mirrors = of_mirrors.all(|it| it.takes_tags_from_mirrors);
+        let mirrors = self.nodes.iter().filter(|it| !is_seed(it)).count();
         let mut found = Vec::new();
         for (repository, standings) in &self.repositories {
             let lists = Vec::from_iter(
@@ -108,6 +109,7 @@ impl<'a> ClusterReports<'a> {
                 is_listed_anywhere: of_mirrors().any(|lists| lists),
                 is_listed_everywhere: of_mirrors().all(|lists| lists),
                 has_seeds,
+                mirrors,
                 takes_tags_from_mirrors,
                 seeds_know_registry: self.seeded.contains(&repository.registry),
                 has_silent_node: silent().next().is_some(),
@@ -116,7 +118,12 @@ impl<'a> ClusterReports<'a> {
             };
             found.extend(reports.forecast());
         }
-        if self.nodes.iter().any(|node| !node.has_scheduler) {
+        let has_gossip = |node: &ForecastNode| node.report.as_ref().is_some_and(|it| it.has_gossip);
+        if self
+            .nodes
+            .iter()
+            .any(|node| !node.has_scheduler && !has_gossip(node))
+        {
             found
                 .iter_mut()
                 .for_each(|it| it.outcome = it.outcome.and(Err(OutageCause::NoScheduler)));
@@ -134,6 +141,7 @@ impl<'a> ClusterReports<'a> {
             is_private: true,
             is_in_use: true,
             is_deleted: false,
+            has_seeds,
             outcome: Err(OutageCause::Unnamed),
             detail: None,
         }));

@@ -36,6 +36,8 @@ pub(super) struct RepositoryReports<'a> {
     pub(super) is_listed_anywhere: bool,
     pub(super) is_listed_everywhere: bool,
     pub(super) has_seeds: bool,
+    /// The number of the cluster's other nodes.
+    pub(super) mirrors: usize,
     /// True unless a mirror has `tags_only_from_seeds`, or version 0.5.0.
     pub(super) takes_tags_from_mirrors: bool,
     pub(super) seeds_know_registry: bool,
@@ -51,6 +53,9 @@ struct MergedImage {
     is_linked: bool,
     is_blocked: bool,
     is_in_use: bool,
+    /// The nodes that have it from no registry.
+    preloaded: usize,
+    has_link_anywhere: bool,
     platforms: HashMap<Digest, Vec<MergedBlob>>,
 }
 
@@ -116,6 +121,8 @@ impl MergedImage {
         self.is_linked |= image.is_open && image.is_linked && answers;
         self.is_blocked |= image.is_blocked;
         self.is_in_use |= image.is_in_use;
+        self.preloaded += usize::from(image.is_preloaded);
+        self.has_link_anywhere |= image.is_linked;
         for platform in &image.platforms {
             let blobs = self.platforms.entry(platform.digest).or_default();
             blobs.resize(blobs.len().max(platform.blobs), MergedBlob::default());
@@ -488,6 +495,24 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         images.any(|image| image.is_in_use)
     }
 
+    fn private_detail(&self, digest: Digest, outcome: Outcome) -> Option<CauseDetail> {
+        let was_refused = self
+            .reports
+            .standings
+            .iter()
+            .any(|it| it.standing.refused_ms > 0);
+        let unasked = self.images.get(&(Private, digest)).filter(|it| {
+            it.preloaded > 0 && !it.has_link_anywhere && !was_refused && !self.has(Public, digest)
+        });
+        match unasked {
+            Some(image) if image.preloaded == self.reports.mirrors && !image.is_blocked => {
+                Some(CauseDetail::Preloaded)
+            }
+            Some(_) if outcome == Err(OutageCause::NotListed) => Some(CauseDetail::Unasked),
+            _ => self.is_never_answered.then_some(CauseDetail::NeverAnswered),
+        }
+    }
+
     /// A silent node may hold what is missing, or know of a withdrawal or a newer tag.
     fn result(
         &self,
@@ -511,8 +536,10 @@ impl<'r, 'a> MergedRepository<'r, 'a> {
         NameForecast {
             name: Some((reports.repository, reference)),
             digest: Some(digest),
-            detail: (kind == Private && self.is_never_answered)
-                .then_some(CauseDetail::NeverAnswered),
+            detail: self
+                .private_detail(digest, outcome)
+                .filter(|_| kind == Private),
+            has_seeds: reports.has_seeds,
             is_private: kind == Private || kind == Public && !self.is_public,
             is_in_use: self.is_in_use(digest),
             is_deleted: kind == Public && outcome == Err(OutageCause::Withdrawn),

@@ -39,6 +39,7 @@ fn holding(name: &str, kind: StandingKind, version: u64) -> RepositoryStanding {
             is_linked: true,
             is_blocked: false,
             is_in_use: true,
+            is_preloaded: false,
             platforms: vec![platform],
         }],
         ..RepositoryStanding::new(name.repository, kind)
@@ -346,6 +347,63 @@ fn a_silent_node_with_a_say_makes_the_verdict_unknown() {
     assert_eq!(
         warning_kinds(&beside_old_mirror),
         ["one_holder", "nodes_silent"]
+    );
+}
+
+#[test]
+fn gossip_finds_holders_in_place_of_a_scheduler() {
+    let mut holder = node("a", None, [holding(APP, Public, 1)]);
+    holder.has_scheduler = false;
+    Arc::make_mut(holder.report.as_mut().unwrap()).has_gossip = true;
+    assert_eq!(cause([holder]), None);
+}
+
+#[test]
+fn an_image_that_all_nodes_have_from_no_registry_has_no_verdict() {
+    const PAUSE: &str = "r.test/pause:v1";
+    let mut pause = holding(PAUSE, Private, 1);
+    (pause.images[0].is_preloaded, pause.images[0].is_linked) = (true, false);
+    let with =
+        |id, pause: &RepositoryStanding| node(id, None, [holding(APP, Public, 1), pause.clone()]);
+    let everywhere = forecast(&question([with("a", &pause), with("b", &pause)]));
+    assert_eq!(
+        (everywhere.verdict, everywhere.images),
+        (OutageVerdict::Yes, 1)
+    );
+    assert_eq!(everywhere.preloaded, [PAUSE]);
+
+    let refused = RepositoryStanding {
+        refused_ms: 1,
+        ..pause.clone()
+    };
+    for other in [node("b", None, []), with("b", &refused)] {
+        let partly = forecast(&question([with("a", &pause), other]));
+        assert_eq!(
+            (partly.verdict, partly.preloaded.len()),
+            (OutageVerdict::No, 0)
+        );
+    }
+}
+
+#[test]
+fn advice_names_seeds_only_where_there_are_some() {
+    let half = with_blobs(
+        holding("r.test/half:v1", Private, 1),
+        [true, false],
+        [true, false],
+    );
+    let images = [
+        holding(APP, Public, 1),
+        holding("r.test/bank:v1", Private, 1),
+        half,
+    ];
+    let mirror = node("a", Some("r.test/half"), images);
+    let text = |nodes: &[ForecastNode]| format!("{:?}", forecast(&question(nodes)));
+    assert!(text(&[mirror.clone(), node("seed", None, [])]).contains("seeds"));
+    let without = text(&[mirror]);
+    assert!(
+        without.contains("darner preheat") && !without.contains("seed"),
+        "{without}"
     );
 }
 

@@ -12,6 +12,7 @@ use crate::images::Visibility;
 
 pub(super) const ASSUMPTION: &str =
     "the registries are down as a whole, and a new node pulls without credentials";
+pub(super) const ONLY_PRELOADED: &str = "every such image is preloaded on all nodes";
 const GUIDE: &str = "docs/how-to/outages.md";
 
 pub(super) fn summary(images: usize, pullable: usize, failing: usize, is_filtered: bool) -> String {
@@ -40,11 +41,17 @@ pub(super) fn explain(
         .as_ref()
         .map(|it| it.0.to_string())
         .unwrap_or_default();
+    let (nodes, to, copying) = if found.has_seeds {
+        ("mirrors and seeds", " --to seeds", "seeds")
+    } else {
+        ("mirrors", "", "mirrors")
+    };
     let list = format!(
-        "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all mirrors and seeds"
+        "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all {nodes}"
     );
-    let preheat = format!("darner preheat {image} --to seeds");
-    let copy_private = format!("give the seeds credentials for the registry, and run {preheat}");
+    let preheat = format!("darner preheat {image}{to}");
+    let copy_private =
+        format!("give the {copying} credentials for the registry, and run {preheat}");
     let is = |detail| found.detail == Some(detail);
     let (why, remedy) = match cause {
         OutageCause::LayersMissing if is(CauseDetail::Bypassed) => (
@@ -62,6 +69,10 @@ pub(super) fn explain(
         OutageCause::Unconfirmed if is(CauseDetail::Expired) => (
             "its records have expired: tag_stale limits them, or only pods have asked for it",
             "raise or remove tag_stale, or pull it again on any node".to_owned(),
+        ),
+        OutageCause::NotListed if is(CauseDetail::Unasked) => (
+            "only some nodes have it preloaded, and no registry has sent it",
+            "put it into the machine image of all nodes, or pull it on any node".to_owned(),
         ),
         OutageCause::NotListed => ("private and not listed", list),
         OutageCause::PartlyListed => ("private, and only some mirrors list it", list),
@@ -105,7 +116,7 @@ pub(super) fn explain(
         ),
         OutageCause::NoScheduler => (
             "its cluster has no scheduler that names holders",
-            "start a scheduler".to_owned(),
+            "start a scheduler, or turn on gossip".to_owned(),
         ),
         OutageCause::SeedsMayDecline => (
             "no seed knows the tag, which is harmless only if the seeds do not read its registry",
@@ -147,8 +158,16 @@ pub(super) fn warnings(
     }
     let alone = select(|it| it.outcome == Ok(1));
     if !alone.is_empty() {
+        let (to, nodes) = if names
+            .values()
+            .any(|it| it.outcome == Ok(1) && !it.has_seeds)
+        {
+            ("", "mirrors")
+        } else {
+            (" --to seeds", "seeds")
+        };
         let text = format!(
-            "only one node holds {}; darner preheat NAME --to seeds makes copies, for which a private image needs credentials on the seeds",
+            "only one node holds {}; darner preheat NAME{to} makes copies, for which a private image needs credentials on the {nodes}",
             some_names(&alone)
         );
         warn("one_holder", text, alone);

@@ -9,6 +9,7 @@ use darner_mirror_swarm::sessions::SessionInput;
 use darner_proto::digest::Digest;
 use darner_proto::id::registry_key;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::outage::entries::OutageEntries;
 use darner_proto::outage::knowledge::{KnownManifest, choose_for_probe};
 use darner_proto::outage::tags::TagClaim;
 use darner_proto::peer::ResolveTarget;
@@ -34,6 +35,7 @@ const UNANSWERED_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 pub struct OutageChanges {
     stores: Vec<(StoreSubscription, watch::Receiver<()>)>,
     runtime: watch::Receiver<Arc<RuntimeView>>,
+    entries: watch::Receiver<OutageEntries>,
 }
 
 impl OutageChanges {
@@ -44,11 +46,16 @@ impl OutageChanges {
                 names.changed().map(drop).boxed(),
             ]
         });
-        select_all(of_stores.chain([self.runtime.changed().map(drop).boxed()])).await;
+        let others = [
+            self.runtime.changed().map(drop).boxed(),
+            self.entries.changed().map(drop).boxed(),
+        ];
+        select_all(of_stores.chain(others)).await;
     }
 
     pub fn skip_pending(&mut self) {
         self.runtime.mark_unchanged();
+        self.entries.mark_unchanged();
         for (events, names) in &mut self.stores {
             events.skip_pending();
             names.mark_unchanged();
@@ -67,17 +74,22 @@ impl ContentService {
         OutageChanges {
             stores: stores.into_iter().flatten().map(watch).collect(),
             runtime: self.0.outage.0.runtime.subscribe(),
+            entries: self.0.outage.0.entries.subscribe(),
         }
     }
 
-    /// Runs until the process drains. Without `open_in_outage` it does nothing.
+    /// Runs until the process drains. While `open_in_outage` is empty, it scans nothing.
     pub async fn announce_for_outages(self, shutdown: ProcessShutdown) {
-        if self.0.outage.0.patterns.is_empty() {
-            return;
-        }
         let scans = async {
             let (mut changes, mut probed_at) = (self.outage_changes(), HashMap::new());
+            let mut entries = self.0.outage.0.entries.subscribe();
             loop {
+                if entries.borrow().open_in_outage.is_empty() {
+                    self.0.resolver.set_listed_manifests(HashMap::new());
+                    self.replace_announced(HashSet::new()).await;
+                    // The sender is in `self`.
+                    let _ = entries.wait_for(|it| !it.open_in_outage.is_empty()).await;
+                }
                 changes.skip_pending();
                 let (service, began_at) = (self.clone(), Instant::now());
                 let keys = tokio::task::spawn_blocking(move || {

@@ -84,8 +84,10 @@ impl ContentService {
         }
         standings.sort_by_key(|(order, _)| *order);
         let repositories = Vec::from_iter(standings.into_iter().map(|(_, standing)| standing));
+        let open_in_outage = self.0.outage.0.entries.borrow().open_in_outage.clone();
         let mut report = OutageReport {
-            open_in_outage: self.0.outage.0.patterns.clone(),
+            open_in_outage,
+            has_gossip: self.0.outage.0.has_gossip,
             unnamed: scan.unnamed(&repositories),
             repositories,
             is_truncated: false,
@@ -348,6 +350,9 @@ impl ReportScan<'_> {
             is_open: self.opens_manifest(standing, &root),
             is_linked: self.links(&root).any(|it| *it == standing.repository),
             is_blocked,
+            is_preloaded: self.runtime.has(&root)
+                && self.runtime.labels(&root).is_empty()
+                && self.links(&root).next().is_none(),
             is_in_use: is_in_use && !platforms.is_empty(),
             platforms,
         }

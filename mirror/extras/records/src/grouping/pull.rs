@@ -238,8 +238,13 @@ impl TrackedPull {
                 .retain(|(target, ..)| *target != request.target);
         }
         if let Some((problem, detail)) = request.problem.clone() {
+            // Only a later request shows that the runtime has reached a registry which the mirror cannot.
+            let at = match problem {
+                PullProblem::NotMirrored => self.problems.partition_point(|it| it.1 == problem),
+                _ => self.problems.len(),
+            };
             self.problems
-                .push((request.target.clone(), problem, detail));
+                .insert(at, (request.target.clone(), problem, detail));
             self.problems.truncate(MAX_PROBLEMS);
         }
         let (read, counts_once) = (request.layer.as_ref(), self.has_given_up_unpacking());
