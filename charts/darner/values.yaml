@@ -48,7 +48,8 @@ unnamedRegistries: true
 # The registry for requests that do not name one, such as those of dockerd.
 defaultUpstream: docker.io
 # Private repositories that every node may pull from the cluster, without credentials, while their registry is down:
-# ["harbor.example/team/*"], or ["*"]. Read docs/how-to/outages.md first.
+# ["harbor.example/team/*"], or ["*"]. Read docs/how-to/outages.md first. During an outage, use the ConfigMap
+# <release>-outage instead, which restarts nothing.
 openInOutage: []
 # Registries that count as down although they respond, as when a cloud issues no tokens. A 401 from them counts as a failure, so
 # nodes serve the public images that they hold, and the images of openInOutage. Remove the registries after the outage.
@@ -71,6 +72,10 @@ identity:
   tokensSecret: ""
   # Processes use plain text and do not authenticate each other. Only for a trusted network.
   insecure: false
+
+# While no scheduler is up, mirrors find each other by gossip, so that they keep sharing and cover an outage.
+# null: on if there are no seeds. It also uses withoutServers.schedulerPort and withoutServers.endpointSlices.
+gossip: { enabled: null }
 
 # No manager, scheduler or seeds: only mirrors, which find each other by gossip. There is then no console and no
 # pre-pull jobs or pins; `rollouts` and `startupTaint` still work. See docs/how-to/hosts.md#mirrors-only.
@@ -262,7 +267,7 @@ controller:
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
 
-# Seeds read from the registries for the whole cluster.
+# Seeds read from the registries for the whole cluster. With 0 replicas, mirrors do that for each other.
 seed:
   replicas: 2
   # Empty: four fifths of persistence.size, 8GiB on temporary space, or 80GiB with persistence.enabled=false.

@@ -241,12 +241,42 @@ def the_readme_asks_for_little_and_upgrades_keep_values() -> None:
     (install,) = re.findall("^helm install .*", (root / "README.md").read_text().replace("\\\n", ""), re.MULTILINE)
     objects = render(*re.findall(r"--set[ =]\S+", install.replace("--set ", "--set=")))
     claims = [it["spec"]["resources"] for it in objects.values() if it["kind"] == "PersistentVolumeClaim"]
-    assert claims == [{"requests": {"storage": "1Gi"}}] and "volumeClaimTemplates" not in objects[SEED]["spec"]
-    assert pod_of(objects[SEED])["volumes"][-1]["emptyDir"] == {"sizeLimit": str(10 << 30)}
+    assert claims == [{"requests": {"storage": "1Gi"}}] and SEED not in objects
+    temporary = render("--set=seed.persistence.temporary=true")[SEED]
+    assert "volumeClaimTemplates" not in temporary["spec"]
+    assert pod_of(temporary)["volumes"][-1]["emptyDir"] == {"sizeLimit": str(10 << 30)}
     assert len(pod_of(objects[MIRROR])["initContainers"]) == 1
     for page in [CHART / "README.md", *(root / "docs").rglob("*.md")]:
         for upgrade in re.findall("^ *helm upgrade .*", page.read_text().replace("\\\n", ""), re.MULTILINE):
             assert "--reset-then-reuse-values" in upgrade, (page, upgrade)
+
+
+def gossip_is_on_without_seeds_unless_the_value_says_otherwise() -> None:
+    for values, is_on in {
+        "seed.replicas=2": False,
+        "seed.replicas=0": True,
+        "seed.replicas=0,gossip.enabled=false": False,
+        "seed.replicas=2,gossip.enabled=true": True,
+    }.items():
+        objects = render(f"--set={values},networkPolicy.enabled=true")
+        settings = objects["ConfigMap/darner-settings"]["data"]
+        assert ("Service/darner-mirrors" in objects) == is_on, values
+        for name in {"mirror.toml", "seed.toml"} & set(settings):
+            assert tomllib.loads(settings[name]).get("gossip", {}).get("enabled", False) == is_on, (values, name)
+        of_seeds = [name for name in [*objects, *settings] if "seed" in name]
+        assert bool(of_seeds) == ("replicas=2" in values), (values, of_seeds)
+
+
+def only_an_operator_writes_the_configmap_for_outages() -> None:
+    objects = render(f"--values={HERE}/everything.yaml", "--set=extraObjects=null")
+    assert "ConfigMap/darner-outage" not in objects
+    for name in (MIRROR, SEED):
+        assert {"name": "darner-outage", "optional": True} in [it.get("configMap") for it in pod_of(objects[name])["volumes"]]
+        # The kubelet does not update a subPath.
+        mount = {"name": "darner-outage", "mountPath": "/etc/darner-outage", "readOnly": True}
+        assert mount in pod_of(objects[name])["containers"][0]["volumeMounts"], name
+    rules = [rule for it in objects.values() if it["kind"] in ("Role", "ClusterRole") for rule in it["rules"]]
+    assert rules and not [rule for rule in rules if {"configmaps", "*"} & set(rule["resources"])]
 
 
 def only_pull_events_let_the_manager_read_events() -> None:
@@ -408,6 +438,8 @@ a_parent_chart_sets_the_registry_of_every_image()
 openshift_assigns_the_users_of_servers()
 selinux_confines_mirrors_only_if_the_values_say_so()
 the_readme_asks_for_little_and_upgrades_keep_values()
+gossip_is_on_without_seeds_unless_the_value_says_otherwise()
+only_an_operator_writes_the_configmap_for_outages()
 only_pull_events_let_the_manager_read_events()
 the_test_runs_beside_the_mirrors_and_only_reads()
 platforms_need_no_directory_in_etc()

@@ -1,9 +1,11 @@
-"""The scene of docs/how-to/outages.md: a cluster that grows while its registries are down."""
+"""The scene of docs/how-to/outages.md: a cluster that grows while its registries and its scheduler are down."""
 
 import json
+import re
+import time
 
-from cluster import PRIVATE, Cluster, Node, wait_for
-from release import helm, metric, served
+from cluster import PRIVATE, Cluster, Node, run, wait_for
+from release import helm, kubectl, metric, page_commands, rolled_out, served
 from starts import apply, create_team, darner, log_in, team, uninstall, workload
 from without_registry import add_node_with, export_node_images
 
@@ -11,6 +13,8 @@ PUBLIC_NAME = "docker.io/library/shop:1"
 PRIVATE_NAME = f"{PRIVATE}/team/orders:1"
 LAYER_MEGABYTES = 5
 TIMEOUT = 180
+# The guide's promise for both commands.
+SECONDS_UNTIL_EFFECT = 120
 # For `darner login` in the manager's pod.
 VALUES = [
     '--set-json=manager.env=[{"name":"HOME","value":"/var/lib/darner"}]',
@@ -26,7 +30,7 @@ def running_on(node: Node) -> list[dict]:
 
 
 def place_on(node: Node, images: list[str]) -> None:
-    """Gives the Deployment two pods on the node, each with a container of every image. Waits until they run."""
+    """Gives the Deployment two pods on the node, each with a container of every image."""
     deployment = workload("Deployment", "shop", "team", None, replicas=2)
     spec = deployment["spec"]["template"]["spec"]
     # With IfNotPresent the kubelet would pull only the first name of an image.
@@ -34,6 +38,10 @@ def place_on(node: Node, images: list[str]) -> None:
     spec["containers"] = [container | {"name": f"app{index}", "image": image} for index, image in enumerate(images)]
     spec["nodeSelector"] = {"kubernetes.io/hostname": node.name}
     apply(deployment)
+
+
+def run_on(node: Node, images: list[str]) -> None:
+    place_on(node, images)
     wait_for(f"the Deployment's pods on {node.name}", TIMEOUT, lambda: len(running_on(node)) == 2 * len(images))
 
 
@@ -44,35 +52,67 @@ def forecast(name: str) -> tuple[str, str | None] | None:
     return next(((it["verdict"], it.get("cause")) for it in items if it["image"] == name), None)
 
 
+def add_mirrored_node(cluster: Cluster, archive: bytes) -> Node:
+    node = add_node_with(cluster, archive)
+    ready = ("get", "daemonset/darner-mirror", "--output=jsonpath={.status.numberReady}")
+    wait_for("the new node's mirror", TIMEOUT, lambda: kubectl(*ready) == str(len(cluster.nodes)))
+    return node
+
+
+def apply_and_wait(cluster: Cluster, command: list[str], has_entries: bool) -> None:
+    began = time.monotonic()
+    run(*(word.replace("harbor.example", PRIVATE) for word in command))
+    for node in cluster.nodes:
+        wait_for(
+            f"the files on {node.name}",
+            SECONDS_UNTIL_EFFECT - (time.monotonic() - began),
+            lambda node=node: bool(metric(node, 'darner_degraded{part="outage_files"}')) == has_entries,
+        )
+    print(f"    {command[3]} configmap: in effect after {time.monotonic() - began:.0f} s", flush=True)
+
+
 def outage(cluster: Cluster) -> None:
-    """While the registries are down, pods with a public and a private image start on a new node, by tag and by digest."""
+    """With the README's install, one command lets a new node run a private image in an outage, and one ends that."""
     create_team()
-    helm("install", "--create-namespace", *VALUES)
+    install = next(it for it in page_commands("README.md") if it[:2] == ["helm", "install"])
+    helm("install", "--create-namespace", *install[install.index("--set") :], *VALUES)
+    opening, closing = page_commands("docs/how-to/outages.md")
     log_in()
     old = cluster.nodes[0]
     names = [PUBLIC_NAME, PRIVATE_NAME]
     cluster.push(f"registry-1.{PUBLIC_NAME}", LAYER_MEGABYTES)
     cluster.push(PRIVATE_NAME, LAYER_MEGABYTES)
-    place_on(old, names)
+    run_on(old, names)
     by_digest = sorted({status["imageID"] for status in running_on(old)})
     wait_for("the forecast of the public image", TIMEOUT, lambda: forecast(PUBLIC_NAME) == ("yes", None))
     wait_for("the forecast of the private image", TIMEOUT, lambda: forecast(PRIVATE_NAME) == ("no", "not_listed"))
+    assert not re.search("[1-9] seed|no seed", darner("status", check=False))
     node_images = export_node_images(old)
     for registry in (cluster.registry, cluster.private):
         registry.kill()
         registry.wait()
     try:
-        # The operator turns the setting on only now, which restarts every mirror.
-        helm("upgrade", *VALUES, f"--set=openInOutage={{{PRIVATE}/team/*}}")
+        kubectl("scale", "deployment/darner-scheduler", "--replicas=0")
+        rolled_out()
+        new = add_mirrored_node(cluster, node_images)
+        apply_and_wait(cluster, opening, has_entries=True)
         wait_for("the forecast of the listed image", TIMEOUT, lambda: forecast(PRIVATE_NAME) == ("yes", None))
-        new = add_node_with(cluster, node_images)
-        place_on(new, names + by_digest)
+        run_on(new, names + by_digest)
         assert sorted({status["imageID"] for status in running_on(new)}) == by_digest
         assert served(new) > 2 * LAYER_MEGABYTES * 1_000_000, "the images have not come through the new node's mirror"
         assert metric(new, "darner_private_opened_in_outage_total") > 0
+
+        apply_and_wait(cluster, closing, has_entries=False)
+        further = add_mirrored_node(cluster, node_images)
+        place_on(further, names)
+        failures = ("get", "events", "--field-selector=reason=Failed", "--output=jsonpath={.items[*].message}")
+        wait_for("the refusal of the private image", TIMEOUT, lambda: PRIVATE_NAME in team(*failures))
+        wait_for("the public image", TIMEOUT, lambda: "library/shop" in further.crictl("images"))
+        assert "team/orders" not in further.crictl("images")
     finally:
         cluster.start_registry()
         cluster.start_private_registry()
     team("delete", "deployment/shop")
     cluster.remove_node(new)
+    cluster.remove_node(further)
     uninstall()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import subprocess
 import urllib.request
 from pathlib import Path
@@ -19,6 +20,7 @@ HELM_3, HELM_4 = TOOLS / "kubernetes/bin/helm", TOOLS / "helm-4/bin/helm"
 OLD_TAG = "0.1.0"
 VERSION_0_3 = "b94967c1"
 VERSION_0_4 = "06f80084"
+VERSION_0_5 = "07f9d836"
 
 
 def kubectl(*command: str, **options) -> str:
@@ -37,6 +39,12 @@ def helm(
     """Runs a helm command that takes a chart and values, such as `install`."""
     release = [program, command, "darner", chart, "--namespace=darner", *values, *more]
     return run_and_roll_out(*release, seconds=seconds) if wait else run(*release)
+
+
+def page_commands(path: str) -> list[list[str]]:
+    """The lines of a page of the manual that run kubectl or Helm."""
+    lines = map(str.strip, (REPOSITORY / path).read_text().splitlines())
+    return [shlex.split(line, comments=True) for line in lines if line.startswith(("kubectl ", "helm "))]
 
 
 def released_chart(commit: str) -> Path:

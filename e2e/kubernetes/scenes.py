@@ -4,7 +4,6 @@ import contextlib
 import glob
 import json
 import os
-import shlex
 import subprocess
 import sys
 import time
@@ -30,7 +29,6 @@ from cluster import (
     PASSWORD,
     PLACE,
     PRIVATE,
-    REPOSITORY,
     TOOLS,
     USER,
     Cluster,
@@ -45,12 +43,15 @@ from release import (
     HELM_3,
     HELM_4,
     IMAGE,
+    OLD_TAG,
     PROGRAM,
     TAG,
     VALUES,
+    VERSION_0_5,
     helm,
     kubectl,
     metric,
+    page_commands,
     pods,
     released_chart,
     rolled_out,
@@ -62,6 +63,7 @@ from release import (
 RELEASED = "e7c6881"
 # Version 0.2.0.
 LAST_RELEASE = "26077724"
+PUSHED_CHART = "oci://registry.example.com/charts/darner"
 
 scenes = []
 
@@ -109,17 +111,17 @@ def without_storage(cluster):
 @scene
 def readme(cluster: Cluster) -> None:
     """The README's commands install Darner where Pod Security restricts namespaces by default."""
-    page = (REPOSITORY / "README.md").read_text()
-    commands = [shlex.split(line, comments=True) for line in page.splitlines() if line.startswith(("kubectl", "helm"))]
-    for command in commands:
+    for command in page_commands("README.md"):
         if command[:2] == ["helm", "install"]:
             # Like a cluster's default level, this applies only if the namespace has no level of its own.
             kubectl("create", "namespace", "darner", check=False)
             kubectl("label", "namespace", "darner", "pod-security.kubernetes.io/enforce=restricted", check=False)
+        if PUSHED_CHART in command:
             # The source's chart stands in for the one that `./package push` publishes.
-            command[command.index("oci://registry.example.com/charts/darner")] = CHART
+            command[command.index(PUSHED_CHART)] = CHART
             command.extend(VALUES)
         run(*command, timeout=360)
+    rolled_out()
     pulls(cluster)
     uninstall_with_volumes(cluster)
 
@@ -505,6 +507,21 @@ def last_release(cluster: Cluster) -> None:
     assert files() == before
     own.unlink()
     own.parent.rmdir()
+
+
+@scene
+def upgrade_from_0_5(cluster: Cluster) -> None:
+    """With and without seeds, an upgrade from version 0.5.0 and its rollback fail no pull."""
+    for seeds in (0, 1):
+        values = f"--set=seed.replicas={seeds},seed.persistence.temporary=true,manager.persistence.enabled=false"
+        install_released(f"--set=image.tag={OLD_TAG}", values, commit=VERSION_0_5)
+        with Pulls(f"upgrade with {seeds} seeds", cluster.nodes):
+            helm("upgrade", "--reset-then-reuse-values", "--set=image.tag=")
+        pulls(cluster)
+        with Pulls(f"rollback with {seeds} seeds", cluster.nodes):
+            run_and_roll_out("helm", "rollback", "darner", "--namespace=darner")
+        pulls(cluster)
+        starts.uninstall()
 
 
 scenes += [helm_versions.helm_versions, outage.outage, without_registry.imports, relay.relay, build_pods.build_pods]

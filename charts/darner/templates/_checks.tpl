@@ -6,9 +6,7 @@
 {{- $rules := include "darner.rules" . | fromJson -}}
 {{- $faults := list -}}
 {{- range $role := include "darner.roles" . | fromJsonArray -}}
-{{- if or (ne $role "seed") $.Values.seed.replicas -}}
 {{- $faults = include "darner.roleFaults" (list $ $role $rules) | splitList "\n" | concat $faults -}}
-{{- end -}}
 {{- end -}}
 {{- with $faults | compact | uniq }}{{ fail (print "Darner would not start with these values:\n" (join "\n" .)) }}{{ end -}}
 {{- end }}

@@ -9,11 +9,18 @@
 {{/* The roles that there are, as a list in JSON. */}}
 {{- define "darner.roles" -}}
 {{- $roles := .Values.withoutServers.enabled | ternary (list "mirror") (list "manager" "scheduler" "seed" "mirror") -}}
+{{- if not (int .Values.seed.replicas) }}{{ $roles = without $roles "seed" }}{{ end -}}
 {{- if or (.Values.startupTaint).enabled (include "darner.followsRollouts" (list . "controller")) -}}
 {{- $_ := required "the values lack the chart's newer defaults: upgrade with --reset-then-reuse-values" .Values.controller -}}
 {{- $roles = append $roles "controller" -}}
 {{- end -}}
 {{ toJson $roles }}
+{{- end }}
+
+{{/* Not empty if mirrors and seeds find each other by gossip while no scheduler is up. */}}
+{{- define "darner.gossips" -}}
+{{- $wanted := (.Values.gossip).enabled -}}
+{{- if or .Values.withoutServers.enabled (kindIs "bool" $wanted | ternary $wanted (not (int .Values.seed.replicas))) }}true{{ end -}}
 {{- end }}
 
 {{/* Not empty for the role that follows rollouts. Call with (list . "role"). */}}
@@ -120,7 +127,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" (list .) "verbs" (list "get" "patch")) -}}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "verbs" (list "create")) -}}
 {{- end -}}
-{{- if and (eq (index . 1) "mirror") $alone.enabled $alone.endpointSlices -}}
+{{- if and (has (index . 1) (list "mirror" "seed")) (include "darner.gossips" (index . 0)) $alone.endpointSlices -}}
 {{- $rules = append $rules (dict "apiGroups" (list "discovery.k8s.io") "resources" (list "endpointslices") "verbs" (list "list")) -}}
 {{- end -}}
 {{- if and (eq (index . 1) "mirror") (not (index . 0).Values.mirror.keepData) -}}

@@ -166,6 +166,9 @@ seccompProfile: { type: RuntimeDefault }
     items: [{{ $alone.enabled | ternary "{ key: cluster.key, path: cluster.key }" (printf "{ key: %s, path: token }" $role) }}]
 {{- end }}
 {{- if has $role (list "seed" "mirror") }}
+# An operator creates this ConfigMap in an outage: docs/how-to/outages.md.
+- name: darner-outage
+  configMap: { name: {{ include "darner.name" $root }}-outage, optional: true }
 {{- with print (include "darner.upstreamFiles" $root) (include "darner.relayKey" (list $root $role)) | trim }}
 - name: darner-upstreams
   projected:

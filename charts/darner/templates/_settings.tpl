@@ -45,10 +45,10 @@ address = "{{ ternary "http" "https" $root.Values.identity.insecure }}://{{ $nam
 
 [scheduler]
 listen = "[::]:7422"
-{{- else if $alone.enabled }}
+{{- else if and (ne $role "manager") (include "darner.gossips" $root) }}
 
 [scheduler]
-listen = "[::]:{{ $alone.schedulerPort }}"
+listen = "[::]:{{ eq $role "mirror" | ternary $alone.schedulerPort 7422 }}"
 
 [gossip]
 enabled = true

@@ -20,7 +20,7 @@
 {{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
 {{- end }}
-{{- if .Values.withoutServers.enabled }}
+{{- if include "darner.gossips" . }}
 # Where nodes find each other: the addresses of all of them.
 apiVersion: v1
 kind: Service
@@ -185,7 +185,7 @@ spec:
             - { name: pods, containerPort: {{ $podsPort }}, hostPort: {{ $podsPort }} }
             {{- end }}
             {{- with .Values.withoutServers }}
-            {{- if .enabled }}
+            {{- if include "darner.gossips" $ }}
             - { name: scheduler, containerPort: {{ .schedulerPort }}, hostPort: {{ .schedulerPort }} }
             {{- end }}
             {{- end }}

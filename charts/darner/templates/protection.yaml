@@ -30,6 +30,9 @@ spec:
     # Mirrors come from the addresses of their nodes.
     - ports: [{ port: {{ . }} }]
     {{- end }}
+    {{- if and (eq $role "seed") (include "darner.gossips" $) }}
+    - ports: [{ port: scheduler }]
+    {{- end }}
     {{- if and (eq $role "seed") ($.Values.relay).enabled }}
     - ports: [{ port: relay }]
     {{- end }}

@@ -41,6 +41,9 @@ spec:
           ports:
             - { name: pieces, containerPort: 7421 }
             - { name: metrics, containerPort: 7430 }
+            {{- if include "darner.gossips" . }}
+            - { name: scheduler, containerPort: 7422 }
+            {{- end }}
             {{- if (.Values.relay).enabled }}
             - { name: relay, containerPort: 7427 }
             {{- end }}

@@ -1,6 +1,9 @@
 {{- if and .Values.withoutServers.enabled (or .Values.pins (.Values.unpack).enabled) }}
 {{- fail "pins and unpack.enabled need the manager, which withoutServers.enabled leaves out" }}
 {{- end -}}
+{{- if and .Values.withoutServers.enabled (eq (toString (.Values.gossip).enabled) "false") }}
+{{- fail "without servers, mirrors find each other only by gossip: remove gossip.enabled=false" }}
+{{- end -}}
 {{- include "darner.checkSettings" . -}}
 apiVersion: v1
 kind: ConfigMap

@@ -1,0 +1,3 @@
+# refused: find each other only by gossip
+withoutServers: { enabled: true }
+gossip: { enabled: false }

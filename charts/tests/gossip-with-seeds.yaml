@@ -1,0 +1,2 @@
+gossip: { enabled: true }
+networkPolicy: { enabled: true }
