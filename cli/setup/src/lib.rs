@@ -58,6 +58,7 @@ mod step;
 #[cfg(test)]
 mod tests;
 mod trust_store;
+mod turned_off;
 
 pub use bypass::{NodeBypass, why_host_bypasses, why_node_bypasses};
 pub use checks::{

@@ -19,6 +19,7 @@ use crate::reload;
 use crate::report::{RunStatus, SetupReport};
 use crate::runtimes::{FoundRuntime, RuntimeFamily};
 use crate::service;
+use crate::turned_off;
 
 pub(crate) const JOURNAL: &str = "/var/lib/darner-setup";
 
@@ -218,6 +219,9 @@ pub(crate) fn plan_setup(
         ));
     }
     plan.extend(service::plan(view, &files, report));
+    for warning in turned_off::warnings(view.journal, &plan, options) {
+        report.warn(warning);
+    }
     Ok(plan)
 }
 

@@ -347,6 +347,58 @@ async fn changes_no_longer_requested_are_reverted() {
 }
 
 #[tokio::test]
+async fn a_flag_that_is_not_repeated_is_named() {
+    let plain = || options(&[]);
+    let listed = options(&["reg.example:5000"]);
+    for (earlier, flag) in [
+        (secured(plain()), "--tls"),
+        (
+            SetupOptions {
+                fast_unpack: true,
+                ..plain()
+            },
+            "--fast-unpack",
+        ),
+        (
+            SetupOptions {
+                discard_unpacked_layers: true,
+                ..plain()
+            },
+            "--discard-unpacked-layers",
+        ),
+        (
+            SetupOptions {
+                mirror: "http://127.0.0.1:7999".to_owned(),
+                ..plain()
+            },
+            "--mirror http://127.0.0.1:7999",
+        ),
+        (
+            SetupOptions {
+                only: false,
+                ..listed
+            },
+            "--registry reg.example:5000",
+        ),
+        (options(&["ghcr.io"]), "--only"),
+    ] {
+        let sandbox = Sandbox::new(fixtures::EVERYTHING);
+        sandbox.write("/etc/systemd/system/darner@.service", "");
+        let turned_off = async |options: &SetupOptions| {
+            let report = sandbox.set_up(options).await.unwrap().to_string();
+            let flags = report
+                .lines()
+                .filter_map(|it| it.split_once("turns off ")?.1.split_once(','));
+            Vec::from_iter(flags.map(|it| it.0.to_owned()))
+        };
+        for _ in 0..2 {
+            assert_eq!(turned_off(&earlier).await, [""; 0], "{flag}");
+        }
+        assert_eq!(turned_off(&plain()).await, [flag]);
+    }
+}
+
+#[tokio::test]
 async fn later_foreign_changes_are_kept() {
     let sandbox = Sandbox::new(fixtures::EVERYTHING);
     sandbox.set_up(&options(&[])).await.unwrap();

@@ -17,7 +17,7 @@ use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, Target
 use host_directories::{HostsRoot, RegistryDirectory};
 use host_files::{HostFilePlan, HostFilePlanner, foreign};
 use host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
-pub(crate) use settings::{CONFIG, redacted_config};
+pub(crate) use settings::{CONFIG, DISCARD, redacted_config};
 use settings::{ContainerdKey, ContainerdSettings, refused};
 
 pub(crate) mod authorities;

@@ -31,7 +31,7 @@ const OF_BARE: &edit::Path = &["plugins", BARE, "registry"];
 const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
 const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
 /// Makes containerd remove a layer from its content store once it is unpacked.
-pub(super) const DISCARD: &str = "discard_unpacked_layers";
+pub(crate) const DISCARD: &str = "discard_unpacked_layers";
 const DISCARD_OF_BARE: &edit::Path = &["plugins", BARE, "containerd"];
 const DISCARD_OF_CRI: &edit::Path = &["plugins", CRI, "containerd"];
 const DISCARD_OF_IMAGES: &edit::Path = &["plugins", IMAGES];
