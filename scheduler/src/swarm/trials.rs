@@ -43,8 +43,8 @@ const MAX_PIECES_IN_WINDOW: u32 = 2;
 const MAX_TRIAL_LENGTH: Duration = Duration::from_secs(30);
 /// Behind a full queue, a connection can stand still for this long after a lost packet.
 const STANDSTILL: Duration = Duration::from_secs(6);
-/// Without ranges, a trial has at most 1/N of the content.
-const DUPLICATED_SHARE: u64 = 8;
+/// Without ranges, a trial has at most 1/N of the content. The bytes in flight of each cancelled response come on top.
+const DUPLICATED_SHARE: u64 = 16;
 /// The time between two trials of a reader that gets bytes, and of one that gets none. The first doubles with each trial that
 /// has read bytes twice.
 const PAUSE: Duration = Duration::from_secs(30);
