@@ -14,7 +14,7 @@ fn record() -> Value {
         "started_ms": 12, "duration_ms": 45, "outcome": "failed", "problem": "unavailable", "detail": "timed out",
         "requests": 13, "bytes": bytes, "waits_ms": waits, "layers_left_off": 14,
         "resolution": "stale_registry_down",
-        "fast_unpack": {"layers": 24, "duration_ms": 25, "reason": "too little room"},
+        "fast_unpack": {"layers": 24, "duration_ms": 25, "reason": "too little room", "obstacle": "room", "waited_ms": 26},
         "layers": [{
             "digest": digest(3), "path": "a.bin", "size_bytes": 21, "start_ms": 15, "duration_ms": 16,
             "bytes": bytes, "waits_ms": waits,

@@ -179,7 +179,7 @@ fn seeded_layers_with_links_neither_change_nor_read_anything_outside_their_trees
         XGlobalHeader,
     ];
     let (before, mut followed) = (states(&outside), 0);
-    for seed in 0..1500_u32 {
+    for seed in 0..2000_u32 {
         let dice = darner_proto::digest::Digest::sha256(&seed.to_be_bytes()).hex();
         let mut dice = dice
             .as_bytes()
@@ -212,5 +212,5 @@ fn seeded_layers_with_links_neither_change_nor_read_anything_outside_their_trees
         assert_eq!(states(&outside), before, "seed {seed}");
     }
     assert!(followed > 100, "{followed}");
-    assert_eq!(place.path().read_dir().unwrap().count(), 1 + 2 * 1500);
+    assert_eq!(place.path().read_dir().unwrap().count(), 1 + 2 * 2000);
 }
