@@ -93,6 +93,23 @@ fn the_index_lists_every_page() {
     }
 }
 
+/// A generated page does not count, so that a new metric displaces no explanation.
+#[test]
+fn the_written_pages_stay_short() {
+    let mut pages = files_below(workspace().join("docs"));
+    pages.retain(|page| page.extension().is_some_and(|end| end == "md"));
+    pages.push(workspace().join("README.md"));
+    let texts = pages.iter().map(|page| fs::read_to_string(page).unwrap());
+    let written = texts.filter(|text| {
+        !text
+            .lines()
+            .take(4)
+            .any(|it| it.starts_with("Generated from"))
+    });
+    let words: usize = written.map(|text| text.split_whitespace().count()).sum();
+    assert!((10_000..=23_000).contains(&words), "{words} words");
+}
+
 #[test]
 fn files_named_in_the_docs_exist() {
     let mut paths_checked = 0;
@@ -147,7 +164,10 @@ fn example_settings_are_valid() {
 #[test]
 fn tests_named_in_commands_exist() {
     let mut filters = Vec::new();
-    for page in pages().into_iter().chain([workspace().join("e2e/bench")]) {
+    for page in pages()
+        .into_iter()
+        .chain(["e2e/bench", "e2e/README.md"].map(|it| workspace().join(it)))
+    {
         let text = fs::read_to_string(page).unwrap();
         for command in text.split("cargo test ").skip(1) {
             let command = command.split(['`', '\n']).next().unwrap();
@@ -174,5 +194,5 @@ fn the_example_of_an_end_to_end_test_is_the_compiled_one() {
     let read = |path| std::fs::read_to_string(workspace().join(path)).unwrap();
     let source = read("e2e/tests/e2e/example.rs");
     let (_, test) = source.split_once("#[test]").unwrap();
-    assert!(read("docs/CONTRIBUTING.md").contains(test));
+    assert!(read("e2e/README.md").contains(test));
 }
