@@ -108,6 +108,16 @@ mod timed {
     }
 }
 
+/// As containerd, which reaches the registry itself: it asks the mirror for the manifest that it has resolved there.
+async fn pull_past(node: &Darner, registry: &str) -> Result<()> {
+    let client = TestClient::new(node, registry)?;
+    client.head("team/app/manifests/v1").await?;
+    client
+        .get(&format!("team/app/manifests/sha256:{:064}", 1))
+        .await?;
+    Ok(())
+}
+
 #[test]
 fn bypasses_are_counted_by_registry_with_their_setting() {
     if !darner_mock::is_isolated() {
@@ -118,13 +128,16 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
         let cluster = start(scene, &upstream, &["node-1", "node-2"], |_, it| it).await?;
         check_answer(scene, "pulls bypassed", &["No pull"])?;
         cluster.pull_everywhere(&upstream.images.tiny).await?;
+        // This runtime does not come back, since the registry is down for it too.
+        TestClient::new(&cluster.mirrors[0], "down.example")?
+            .head("app/manifests/v1")
+            .await?;
         for (node, registry) in [
             (0, "registry.example"),
             (1, "registry.example"),
             (1, "other.example"),
         ] {
-            let client = TestClient::new(&cluster.mirrors[node], registry)?;
-            client.head("team/app/manifests/v1").await?;
+            pull_past(&cluster.mirrors[node], registry).await?;
         }
         until(scene, "pulls bypassed", |it| it["pulls"] == 3).await?;
         let most = "2 of them to registry.example: the mirror does not serve this registry";
@@ -141,7 +154,8 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
         let metrics = cluster.manager.metrics().await?;
         ensure!(metrics.sum("darner_manager_bypassed_pulls_total", "") == 3.0);
 
-        let status = text(scene, "status")?;
+        // The nodes are degraded as soon as they have reported that.
+        let status = String::from_utf8(run_darner(scene, &["status"], "")?.stdout)?;
         let remedy = status
             .lines()
             .find_map(|line| line.trim().strip_prefix("darner cluster"));
@@ -161,9 +175,7 @@ fn a_lone_mirror_s_remedy_is_valid_in_its_settings() {
         let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "node-1")?);
         let node = Darner::start(scene, "node-1", "mirror", &settings).await?;
-        TestClient::new(&node, "registry.example")?
-            .head("team/app/manifests/v1")
-            .await?;
+        pull_past(&node, "registry.example").await?;
         let line = format!("pulls bypassed --via {}", node.url("registry")?);
         until(scene, &line, |it| it["pulls"] == 1).await?;
         let shown = text(scene, &line)?;
@@ -355,9 +367,7 @@ fn a_lone_node_answers_and_shows_private_names_only_with_its_token() {
             .with_token("secret")
             .pull(image)
             .await?;
-        TestClient::new(&node, "other.example")?
-            .head("app/manifests/v1")
-            .await?;
+        pull_past(&node, "other.example").await?;
 
         let via = format!("--via {}", node.url("registry")?);
         let owner = format!("{via} --data-dir {}", scene.path("data-alone").display());
