@@ -498,7 +498,10 @@ impl<'a> Resolution<'a> {
         self.may_be_public()
             && match facts.view {
                 ClientView::Anonymous | ClientView::WithoutLogin | ClientView::Operator => true,
-                ClientView::BeforeChallenge => may_stand || !facts.expects_challenge,
+                // A runtime that resolves no name has just resolved a private one, and now fetches its content.
+                ClientView::BeforeChallenge => {
+                    facts.resolves_name && (may_stand || !facts.expects_challenge)
+                }
                 ClientView::Credentials => may_stand,
             }
     }
