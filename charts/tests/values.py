@@ -268,10 +268,12 @@ def gossip_is_on_without_seeds_unless_the_value_says_otherwise() -> None:
 
 
 def only_an_operator_writes_the_configmap_for_outages() -> None:
-    objects = render(f"--values={HERE}/everything.yaml", "--set=extraObjects=null")
+    objects = render(f"--values={HERE}/everything.yaml", "--set=extraObjects=null,fullnameOverride=darner")
     assert "ConfigMap/darner-outage" not in objects
     for name in (MIRROR, SEED):
-        assert {"name": "darner-outage", "optional": True} in [it.get("configMap") for it in pod_of(objects[name])["volumes"]]
+        assert {"name": "darner-outage", "optional": True} in [
+            it.get("configMap") for it in pod_of(objects[name])["volumes"]
+        ]
         # The kubelet does not update a subPath.
         mount = {"name": "darner-outage", "mountPath": "/etc/darner-outage", "readOnly": True}
         assert mount in pod_of(objects[name])["containers"][0]["volumeMounts"], name

@@ -189,6 +189,14 @@ impl TestClient {
         )
     }
 
+    /// What a mirror sees when containerd pulls `team/app:v1` from the registry itself: the request for the tag, and then
+    /// the one for the manifest that containerd has resolved there.
+    pub async fn pull_past(&self) -> Result<()> {
+        self.head("team/app/manifests/v1").await?;
+        let manifest = format!("team/app/manifests/sha256:{:064}", 1);
+        self.get(&manifest).await.map(drop)
+    }
+
     /// Pulls an image by its digest.
     pub async fn pull_by_digest(&self, image: &TestImage) -> Result<PullStats> {
         let (client, name) = self.oci_client(image).await?;

@@ -158,6 +158,15 @@ impl<'a> CompanySite<'a> {
 
     /// Starts a cluster with a mirror on each of `nodes`.
     pub async fn install(&self, nodes: &[CompanyNode]) -> Result<TestCluster> {
+        self.install_with(nodes, |settings| settings).await
+    }
+
+    /// As [`Self::install`], with a change to the mirrors' settings.
+    pub async fn install_with(
+        &self,
+        nodes: &[CompanyNode],
+        change: impl Fn(TestSettings) -> TestSettings,
+    ) -> Result<TestCluster> {
         let mut cluster = TestCluster::builder(self.scene, cluster::seeds(0))
             .start()
             .await?;
@@ -169,13 +178,22 @@ impl<'a> CompanySite<'a> {
                 cluster.seeds.push(seed);
             }
         }
-        cluster.mirrors =
-            try_join_all(nodes.iter().map(|node| self.install_on(node, manager))).await?;
+        cluster.mirrors = try_join_all(
+            nodes
+                .iter()
+                .map(|node| self.install_on(node, manager, &change)),
+        )
+        .await?;
         cluster.wait_for_nodes().await?;
         Ok(cluster)
     }
 
-    async fn install_on(&self, node: &CompanyNode, manager: &Darner) -> Result<Darner> {
+    async fn install_on(
+        &self,
+        node: &CompanyNode,
+        manager: &Darner,
+        change: impl Fn(TestSettings) -> TestSettings,
+    ) -> Result<Darner> {
         let (name, address) = (format!("{}-mirror", node.name), machine::fixed_port()?);
         // Before the mirror starts, or `status` would name the missing file for a while.
         let mut sidecar = darner::command()?;
@@ -189,7 +207,7 @@ impl<'a> CompanySite<'a> {
         let settings = cluster::settings_without_upstream(self.scene, &name)?
             .set("registry.listen", address)
             .set("runtimes.host_root", node.host.root().display().to_string());
-        self.join(manager, &name, "mirror", settings).await
+        self.join(manager, &name, "mirror", change(settings)).await
     }
 
     async fn join(

@@ -108,16 +108,6 @@ mod timed {
     }
 }
 
-/// As containerd, which reaches the registry itself: it asks the mirror for the manifest that it has resolved there.
-async fn pull_past(node: &Darner, registry: &str) -> Result<()> {
-    let client = TestClient::new(node, registry)?;
-    client.head("team/app/manifests/v1").await?;
-    client
-        .get(&format!("team/app/manifests/sha256:{:064}", 1))
-        .await?;
-    Ok(())
-}
-
 #[test]
 fn bypasses_are_counted_by_registry_with_their_setting() {
     if !darner_mock::is_isolated() {
@@ -137,7 +127,9 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
             (1, "registry.example"),
             (1, "other.example"),
         ] {
-            pull_past(&cluster.mirrors[node], registry).await?;
+            TestClient::new(&cluster.mirrors[node], registry)?
+                .pull_past()
+                .await?;
         }
         until(scene, "pulls bypassed", |it| it["pulls"] == 3).await?;
         let most = "2 of them to registry.example: the mirror does not serve this registry";
@@ -175,7 +167,9 @@ fn a_lone_mirror_s_remedy_is_valid_in_its_settings() {
         let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "node-1")?);
         let node = Darner::start(scene, "node-1", "mirror", &settings).await?;
-        pull_past(&node, "registry.example").await?;
+        TestClient::new(&node, "registry.example")?
+            .pull_past()
+            .await?;
         let line = format!("pulls bypassed --via {}", node.url("registry")?);
         until(scene, &line, |it| it["pulls"] == 1).await?;
         let shown = text(scene, &line)?;
@@ -367,7 +361,7 @@ fn a_lone_node_answers_and_shows_private_names_only_with_its_token() {
             .with_token("secret")
             .pull(image)
             .await?;
-        pull_past(&node, "other.example").await?;
+        TestClient::new(&node, "other.example")?.pull_past().await?;
 
         let via = format!("--via {}", node.url("registry")?);
         let owner = format!("{via} --data-dir {}", scene.path("data-alone").display());

@@ -282,15 +282,20 @@ fn crictl_pulls_a_private_image_on_three_nodes_behind_a_proxy_with_one_copy() {
 }
 
 /// Whether a node gets a tag that only another mirror knows, in an outage. The seeds do not trust the registry.
-fn check_outage(registry: RegistryKind, is_served: bool) {
+fn check_outage(registry: RegistryKind, only_from_seeds: bool, is_served: bool) {
     let environment = Environment {
         registry,
         has_seeds: true,
         ..DEFAULT_AUTHORITY
     };
-    site::run(&format!("outage_{registry:?}"), environment, async |site| {
+    let name = format!("outage_{registry:?}_{only_from_seeds}");
+    site::run(&name, environment, async |site| {
         let nodes = site.nodes(Release::Forky, 2).await?;
-        let _cluster = site.install(&nodes).await?;
+        let _cluster = site
+            .install_with(&nodes, |it| {
+                it.set("registry.tags_only_from_seeds", only_from_seeds)
+            })
+            .await?;
         let image = site.registry.push("team/app", &LAYERS[..2]);
         pull(site, &nodes[0], &image).await.0?;
         site.registry
@@ -306,13 +311,19 @@ fn check_outage(registry: RegistryKind, is_served: bool) {
 #[test]
 #[ignore = "./test extended: needs root"]
 fn mirrors_vouch_for_the_tags_of_a_registry_that_seeds_do_not_contact() {
-    check_outage(RegistryKind::Internal, true);
+    check_outage(RegistryKind::Internal, true, true);
 }
 
 #[test]
 #[ignore = "./test extended: needs root"]
-fn mirrors_do_not_vouch_for_the_tags_of_a_registry_that_seeds_fail_to_reach() {
-    check_outage(RegistryKind::Unnamed, false);
+fn mirrors_vouch_for_the_tags_of_a_registry_that_seeds_fail_to_reach() {
+    check_outage(RegistryKind::Unnamed, false, true);
+}
+
+#[test]
+#[ignore = "./test extended: needs root"]
+fn with_tags_only_from_seeds_mirrors_do_not_vouch_for_a_registry_that_seeds_fail_to_reach() {
+    check_outage(RegistryKind::Unnamed, true, false);
 }
 
 mod timed {

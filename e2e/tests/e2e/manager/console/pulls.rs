@@ -61,7 +61,7 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
         .await?;
         wait_until_live(browser).await?;
         TestClient::new(&cluster.mirrors[0], "registry.example")?
-            .head("team/app/manifests/v1")
+            .pull_past()
             .await?;
         upstream.throttle(Some(8 * SLOW));
         cluster.pull_everywhere(large).await?;
