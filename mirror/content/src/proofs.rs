@@ -392,7 +392,7 @@ impl ContentService {
             || self.private_size_of(digest).is_some()
     }
 
-    /// `None` if another node has the proof. In an outage a slow holder may have the only one, so its answer counts
+    /// `None` if a node has the proof. In an outage a slow holder may have the only one, so its answer counts
     /// for as long as the registry has given none.
     async fn excerpt_unless_proved(
         &self,
@@ -401,7 +401,11 @@ impl ContentService {
         let is_proved = self
             .ask_holders_for_proof(&request.repository, &request.digest)
             .shared();
-        if timeout(timeouts::HOLDER_QUERY, is_proved.clone()).await == Ok(true) {
+        let store = &self.0.public.parts().store;
+        // During the search, another request may have completed the same proof on this node.
+        if timeout(timeouts::HOLDER_QUERY, is_proved.clone()).await == Ok(true)
+            || store.is_sent_by(&request.repository.registry, &request.digest)
+        {
             return Ok(None);
         }
         let excerpt = tokio::select! {
