@@ -285,6 +285,8 @@ STORES = [
     Sample("mirror.containerd.root", ["", "/data/$containerd"]),
     Sample("mirror.containerd.configure", [False]),
     Sample("fastUnpack.enabled", [True]),
+    Sample("gossip.enabled", [True, False]),
+    Sample("gossip.enabled", [True, False], given={"seed.replicas": 0}),
     setting("store.private_capacity", ["0", "20Gi", "1.5 TB", ".5e"], ["-1", "1.5", "GiB", ["1"]], mutate=True),
     setting("store.keep_free", ["25%", "90"], ["91", "2.5", ""], mutate=True),
     setting("store.scrub_every", ["0", "7 days", "1M", "1h30min"], ["7", "13M"], mutate=True),
