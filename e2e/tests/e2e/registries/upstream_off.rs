@@ -94,6 +94,24 @@ fn peers_pull_an_image_from_one_mirror_in_a_cluster_without_seeds() {
     });
 }
 
+/// Only the first mirror has asked the registry for these tags.
+#[test]
+fn mirrors_without_seeds_share_their_tags_behind_a_maintenance_page() {
+    scene::run("off_maintenance", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(4)).await?;
+        let images = &upstream.images;
+        let images = [&images.tiny, &images.small, &images.multi];
+        for mirror in &cluster.mirrors {
+            for image in images {
+                TestClient::new(mirror, NAME)?.pull(image).await?;
+            }
+            upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(200)));
+        }
+        Ok(())
+    });
+}
+
 #[test]
 fn a_restarted_mirror_serves_its_cache_without_other_nodes() {
     scene::run("off_after_a_restart", async |scene| {

@@ -167,9 +167,11 @@ impl<'a> TagSearch<'a> {
         lookup: &FailedLookup,
     ) -> Self {
         let outage = lookup.cause.outage();
-        let trust = match (outage, nodes.has_seeds(repository)) {
-            (Some(_), false) => HolderTrust::Always,
-            (Some(_), true) if !nodes.takes_tags_only_from_seeds => HolderTrust::WhileDown,
+        // A maintenance page may come with status 200.
+        let has_failed = outage.is_some() || lookup.cause == FailureCause::InvalidResponse;
+        let trust = match (has_failed, nodes.has_seeds(repository)) {
+            (true, false) => HolderTrust::Always,
+            (true, true) if !nodes.takes_tags_only_from_seeds => HolderTrust::WhileDown,
             _ => HolderTrust::Never,
         };
         Self {
