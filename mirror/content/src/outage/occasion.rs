@@ -49,12 +49,12 @@ impl Occasion {
             Ok(_) => return None,
             Err(error) => error,
         };
+        // A client can cause a rate limit, so only the operator can declare one an outage.
+        let is_outage = |cause| cause != FailureCause::RateLimited || client.is_assumed_down;
         let is_failure = match error {
             _ if client.has_no_route => true,
-            ResolveError::Unavailable(failure) => failure.cause != FailureCause::RateLimited,
-            ResolveError::AccessUnknown(cause) => {
-                cause.is_some_and(|it| it != FailureCause::RateLimited)
-            }
+            ResolveError::Unavailable(failure) => is_outage(failure.cause),
+            ResolveError::AccessUnknown(cause) => cause.is_some_and(is_outage),
             ResolveError::Refused(refusal) if refusal.status == StatusCode::UNAUTHORIZED => {
                 let demands_token = refusal.demands_token() || refusal.challenges.is_empty();
                 if demands_token && !client.has_followed_challenge {
@@ -122,11 +122,15 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_and_a_verdict_never_count() {
+    fn a_limit_counts_only_if_assumed_and_a_verdict_never() {
         for client in [PROBED, ASSUMED] {
             let limited = FailureCause::RateLimited;
-            assert!(!fails(ResolveError::Unavailable(limited.into()), client));
-            assert!(!fails(ResolveError::AccessUnknown(Some(limited)), client));
+            for error in [
+                ResolveError::Unavailable(limited.into()),
+                ResolveError::AccessUnknown(Some(limited)),
+            ] {
+                assert_eq!(fails(error, client), client.is_assumed_down);
+            }
             for status in [403, 404, 412] {
                 assert!(!fails(refusal(status, "Basic"), client));
             }
