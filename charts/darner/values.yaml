@@ -49,7 +49,7 @@ unnamedRegistries: true
 defaultUpstream: docker.io
 # Private repositories that every node may pull from the cluster, without credentials, while their registry is down:
 # ["harbor.example/team/*"], or ["*"]. Read docs/how-to/outages.md first. During an outage, use the ConfigMap
-# <release>-outage instead, which restarts nothing.
+# that `helm get notes` names instead, which restarts nothing.
 openInOutage: []
 # Registries that count as down although they respond, as when a cloud issues no tokens. A 401 from them counts as a failure, so
 # nodes serve the public images that they hold, and the images of openInOutage. Remove the registries after the outage.

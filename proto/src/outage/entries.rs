@@ -48,7 +48,12 @@ fn add<T: PartialEq>(
     let entries = lines.flat_map(|line| line.split(|it: char| it == ',' || it.is_whitespace()));
     let mut fault = None;
     for entry in entries.filter(|it| !it.is_empty()) {
+        let is_toml =
+            entry.contains(['"', '\'', '=']) || [OPEN_IN_OUTAGE, ASSUME_DOWN].contains(&entry);
         let why = match parse(entry) {
+            _ if is_toml => {
+                "write only the entries, without the setting's name, brackets or quotes".to_owned()
+            }
             Ok(parsed) if list.contains(&parsed) => continue,
             Ok(parsed) if list.len() < MAX_PATTERNS => {
                 list.push(parsed);
@@ -110,6 +115,16 @@ mod tests {
         let many = Vec::from_iter((0..300).map(|it| format!("a.example/{it}"))).join(" ");
         assert!(entries.add_file(OPEN_IN_OUTAGE, &many).is_some());
         assert_eq!(entries.open_in_outage.len(), MAX_PATTERNS);
+    }
+
+    #[test]
+    fn a_line_of_the_config_file_opens_nothing_and_is_explained() {
+        for text in ["open_in_outage = [\"a.example/*\"]", "'a.example/*'"] {
+            let mut entries = OutageEntries::default();
+            let fault = entries.add_file(OPEN_IN_OUTAGE, text).unwrap();
+            assert!(fault.contains("only the entries"), "{fault}");
+            assert_eq!(entries, OutageEntries::default());
+        }
     }
 
     proptest! {

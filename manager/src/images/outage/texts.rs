@@ -47,7 +47,7 @@ pub(super) fn explain(
         ("mirrors", "", "mirrors")
     };
     let list = format!(
-        "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all {nodes}"
+        "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all {nodes}, or without a restart to the ConfigMap or file for outages"
     );
     let preheat = format!("darner preheat {image}{to}");
     let copy_private =

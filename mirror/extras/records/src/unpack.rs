@@ -70,7 +70,7 @@ impl UnpackMetrics {
 impl PullRecorder {
     pub fn begin_unpack(&self, pull: PullId) -> RecordedUnpack {
         self.0.state.lock().grouping.begin_unpack(pull);
-        let reason = "the response with the config has ended early".to_owned();
+        let reason = "the client has stopped waiting".to_owned();
         RecordedUnpack {
             recorder: self.clone(),
             pull,
