@@ -199,18 +199,22 @@ impl<'a> ResolveCall<'a> {
 
     async fn failed_name(&self, facts: &ResolutionFacts) -> Option<ResolveError> {
         let (service, name) = (&self.service.0, (self.repository, self.target));
-        // Listed content then opens only after its own request has failed.
-        let needs_request = || {
-            self.upstream.status(None).health.opens_private() == PrivateOpening::AfterFailedContent
-                && self.service.opens_in_outage(self.repository)
-        };
         if !matches!(facts.view, ClientView::Anonymous | ClientView::WithoutLogin)
             || self.resolves_name()
-            || needs_request()
         {
             return None;
         }
         let error = service.failed_names.of(&self.upstream, name).await?;
+        let needs_request = match self.upstream.status(None).health.opens_private() {
+            PrivateOpening::Closed => false,
+            // Listed content then opens only after its own request has failed.
+            PrivateOpening::AfterFailedContent => true,
+            // The refusal may be newer than the verdict, which would then open what the registry has just refused.
+            PrivateOpening::AfterAnyFailure => matches!(error, ResolveError::NotPublic),
+        };
+        if needs_request && self.service.opens_in_outage(self.repository) {
+            return None;
+        }
         let is_held = service
             .resolver
             .is_linked(self.repository, digest_of(self.target)?)

@@ -222,6 +222,30 @@ fn a_listed_image_opens_only_while_the_registry_is_down_for_everyone() {
     });
 }
 
+/// A node reuses the verdict "down" for a second, and a refused manifest saves the requests for its layers.
+#[test]
+fn a_layer_is_closed_as_soon_as_the_registry_refuses_its_manifest_again() {
+    scene::run("open_in_outage_end", async |scene| {
+        let company = Company::start();
+        let image = company.push("team/app", &["a"]);
+        let cluster = company.cluster(scene, 2, listing).await?;
+        pull_as_member(&cluster.mirrors[0], &image).await?;
+        let client = TestClient::new(&cluster.mirrors[1], HOST)?;
+        let paths = ["team/app/manifests/v1", &image.blob_path(image.largest()?)];
+        company.fail(Some((503, "/")));
+        for path in paths {
+            let opened = async || (client.get(path).await.ok()?.status == 200).then_some(());
+            wait::until(path, opened).await?;
+        }
+        company.fail(None);
+        for path in paths {
+            let answer = client.get(path).await?;
+            ensure!(answer.status == 401, "{path}: {}", answer.status);
+        }
+        Ok(())
+    });
+}
+
 #[test]
 fn a_manifest_opens_a_public_layer_and_no_layer_of_an_unlisted_repository() {
     scene::run("open_in_outage_layers", async |scene| {
