@@ -68,8 +68,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{ResolutionReason, ResolveError};
 
-/// After this wait for the client's own request, the anonymous ones begin beside it. So both can be overdue within the client's time.
-const ANONYMOUS_AFTER: Duration = Duration::from_millis(1500);
+/// After this wait for the client's own request, the anonymous ones begin beside it. So both can be overdue within the
+/// client's time, with a quarter of a second left for the holders.
+const ANONYMOUS_AFTER: Duration = Duration::from_millis(1250);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum ClientView {
@@ -466,6 +467,8 @@ impl<'a> Resolution<'a> {
         }
         if self.may_be_public() && !self.has_verdict.load(Ordering::Relaxed) {
             tokio::join!(
+                // The look-up would wait another second before it probes.
+                self.sources.health(),
                 self.may_take_public_answer(),
                 self.shared(LookupPurpose::BesideOwn)
             );

@@ -211,7 +211,9 @@ impl<S: LookupSources> Lookup<S> {
             // Each further owner may take as long as the first, which is past the client's deadline.
             let _ = timeout_at(owners_until, owner_waits.notified()).await;
         }
-        self.stale(None, cause).await
+        // An owner may still wait for a request from before. It can get no better answer from a registry that is known to be down.
+        let failed = (cause == FailureCause::RefusesWhileDown).then(|| cause.into());
+        self.stale(None, cause).await.or(failed)
     }
 
     /// The registry's answer. If it fails or is overdue, an owner's or the last known one. `owner_asked_at` is set if the

@@ -133,8 +133,11 @@ async fn manifests(
         .map(KnownManifest::project)
         .collect::<HashSet<_>>()
         .len();
+    // It takes two public manifests to show that a registry refuses everyone.
+    let wanted_public = 1 + usize::from(endpoint.transport.setup.settings.public_registry);
+    let lacks_public = own.iter().filter(|it| it.is_public).count() < wanted_public;
     let told = match &knowledge {
-        Some(knowledge) if projects < PROBED_MANIFESTS || !own.iter().any(|it| it.is_public) => {
+        Some(knowledge) if projects < PROBED_MANIFESTS || lacks_public => {
             knowledge.of_holders(registry, found.is_empty()).await
         }
         _ => Vec::new(),
