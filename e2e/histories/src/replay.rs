@@ -291,6 +291,8 @@ impl HistoryReplay {
         limits: &BTreeMap<DrawnRepository, usize>,
     ) -> Vec<Violation> {
         self.settle();
+        // A request that is still running at the jump would time out, which causes a probe.
+        self.nodes.simulation.pass(Duration::from_millis(100));
         self.registries.forget_requests();
         self.nodes.simulation.jump(time);
         self.nodes.simulation.pass(CAUGHT_UP_WITHIN);

@@ -44,8 +44,11 @@ impl OtherNodes {
         // A seed has looked at the rest of the cluster.
         let asks_cluster = self.swarm.me().role == Role::Seed || !self.has_seeds(repository);
         if kind == RefusalKind::NotFound {
-            let is_held = self.is_held(repository, target, asks_cluster).await;
-            return (is_held && upstream.check_route().await.is_err())
+            // A mirror that has overtaken a slow seed lacks that seed's view, but has probed meanwhile.
+            let is_in_doubt = upstream.status(None).health
+                == RegistryHealth::Down(DownCause::NoRoute)
+                || self.is_held(repository, target, asks_cluster).await;
+            return (is_in_doubt && upstream.check_route().await.is_err())
                 .then_some(FailureCause::NO_ROUTE);
         }
         let is_assumed_down =
