@@ -76,24 +76,12 @@ impl TestUpstream {
     /// On a slow link a second node may try the reader's last pieces. If the link then becomes fast, upstream has sent those
     /// pieces before the reader can close its response. So an upstream that was throttled may send a twentieth again.
     pub fn check_read_once(&self, image: &TestImage) -> Result<()> {
-        self.check_copies(image, 0.0)
-    }
-
-    /// As [`TestUpstream::check_read_once`], for a test that makes a layer slow enough for ranges. What both its plain `GET` and
-    /// the ranges send is allowed too.
-    pub fn check_read_once_beside_ranges(&self, image: &TestImage) -> Result<()> {
-        let twice = self.request_log().sent_beside_ranges(image);
-        self.check_copies(image, twice as f64 / image.bytes() as f64)
-    }
-
-    fn check_copies(&self, image: &TestImage, probed: f64) -> Result<()> {
         let ratio = self.request_log().ratio(image);
-        let limit = probed
-            + if self.state.link.was_throttled() {
-                1.05
-            } else {
-                1.01
-            };
+        let limit = if self.state.link.was_throttled() {
+            1.05
+        } else {
+            1.01
+        };
         ensure!(
             ratio <= limit,
             "{ratio}:\n{}",

@@ -108,33 +108,6 @@ impl RequestLog {
         self.blob_bytes(image) as f64 / image.bytes() as f64
     }
 
-    /// The bytes of large layers that both the first `GET` and a range have sent, up to what sockets buffer.
-    pub(super) fn sent_beside_ranges(&self, image: &TestImage) -> u64 {
-        const LARGE: u64 = 16 << 20;
-        const BUFFERED: u64 = 8 << 20;
-        let overlap = |digest: &Digest| {
-            let mut gets = self.of_blob(digest).into_iter().filter(|it| it.bytes > 0);
-            let plain = gets.find(|it| it.range.is_none())?;
-            let twice = gets.filter_map(|get| {
-                let start = get
-                    .range
-                    .as_ref()?
-                    .strip_prefix("bytes=")?
-                    .split_once('-')?
-                    .0;
-                Some(
-                    plain
-                        .bytes
-                        .saturating_sub(start.parse().ok()?)
-                        .min(get.bytes),
-                )
-            });
-            Some(twice.sum::<u64>().min(BUFFERED))
-        };
-        let large = image.blobs.iter().filter(|blob| blob.size > LARGE);
-        large.filter_map(|blob| overlap(&blob.digest)).sum()
-    }
-
     /// The requests, one per line, for messages.
     pub fn describe(&self) -> String {
         let lines = self.requests().into_iter().map(|request| {
