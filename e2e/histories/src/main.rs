@@ -93,6 +93,27 @@ fn a_public_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> 
     report::run(&history::crowded(event::Access::Public))
 }
 
+#[test]
+fn seeds_that_have_found_a_fault_keep_the_promises() {
+    for (seed, situation) in [
+        (
+            3030,
+            "a seed still waits for a request from an earlier outage",
+        ),
+        (
+            3141,
+            "a node knows one public manifest of a registry that refuses everyone",
+        ),
+        (3652, "a tag needs the verdict on a hanging registry"),
+        (
+            5936,
+            "a mirror overtakes a slow seed behind a gateway without a route",
+        ),
+    ] {
+        assert!(run_seed(seed), "seed {seed}: {situation}");
+    }
+}
+
 /// Returns whether it has passed. A failure is printed at once.
 fn run_seed(seed: u64) -> bool {
     let outcome = catch_unwind(|| report::run(&history::draw(seed)));
