@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind, digest_of};
 use super::coalescing::{self, UPSTREAM_PACING};
 use super::nodes::OtherNodes;
-use super::outage_probe::RefusedRequest;
+use super::outage_probe::{RefusedRequest, has_verdict};
 use super::records::{Records, StalenessLimit};
 use super::refusals::refusal_kind;
 use crate::flights::Flights;
@@ -225,24 +225,7 @@ impl RegistryChecks {
             .upstream(repository)
             .ok_or(FailureCause::NotContacted)?
             .within(budget);
-        let (name, access) = (&repository.name, Access::Anonymous);
-        let error = match target {
-            ResolveTarget::Manifest(reference) => {
-                upstream.head_manifest(name, reference, access).await.err()
-            }
-            ResolveTarget::Blob(digest) => upstream.head_blob(name, digest, access).await.err(),
-        };
-        match error {
-            Some(error)
-                if !matches!(
-                    error.kind(),
-                    UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
-                ) =>
-            {
-                Err(error.failure_cause())
-            }
-            _ => Ok(()),
-        }
+        has_verdict(&upstream, repository, target).await
     }
 }
 

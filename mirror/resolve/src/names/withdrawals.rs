@@ -51,6 +51,9 @@ impl Records {
         if kind != RefusalKind::NotFound && !was_public && is_public_registry {
             return false;
         }
+        if was_public {
+            tracing::debug!(source = %repository, ?target, ?kind, "the registry has refused a name of a public repository");
+        }
         let tagged = match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => self.store.tag(repository, tag),
             _ => None,
