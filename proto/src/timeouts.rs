@@ -64,6 +64,8 @@ pub const NO_SCHEDULER: Duration = millis(1000);
 pub const PING_AFTER: Duration = millis(500);
 /// For the answer to a ping. It allows for one lost packet while connecting.
 pub const PING: Duration = millis(1500);
+/// For a node's response after it has missed a ping, if the registry has failed too.
+pub const LAST_SOURCE: Duration = millis(500);
 /// From a request to the response headers.
 pub const PEER_RESPONSE: Duration = millis(3000);
 /// For the next frame of an availability stream.

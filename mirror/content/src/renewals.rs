@@ -4,7 +4,7 @@
 //! It is the same for images in containerd, for those from before the install, and for the store of a Docker or Podman host.
 //!
 //! In an outage, the seeds' records of a tag outrank those of its holders. Its first seed may have been away for a pull or a renewal, or may have
-//! lost its store. So a holder also names each tag to that seed, as soon as a scheduler lists it.
+//! lost its store. So a holder also names each tag to that seed, as soon as a scheduler lists it or it answers pings again.
 
 mod held_names;
 mod schedule;
@@ -18,10 +18,11 @@ use darner_proto::name::Reference;
 use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::ContentService;
 use schedule::{RenewalSchedule, RenewalStep};
@@ -49,6 +50,7 @@ impl ContentService {
                 let mut regular_at = Instant::now();
                 loop {
                     owners.mark_unchanged();
+                    let seed_is_back = self.until_seed_is_back();
                     let is_complete = Box::pin(self.renew_due_names(&mut schedule)).await;
                     if regular_at <= Instant::now() {
                         regular_at = Instant::now() + ROUND_PAUSES.longest;
@@ -60,12 +62,12 @@ impl ContentService {
                         retry_after = ROUND_PAUSES.after(retry_after);
                         Instant::now() + retry_after
                     };
-                    if timeout_at(next_at, until_seeds_are_listed(&mut owners))
-                        .await
-                        .is_ok()
-                    {
-                        sleep(AFTER_NEW_SEEDS).await;
+                    tokio::select! {
+                        () = sleep_until(next_at) => continue,
+                        () = until_seeds_are_listed(&mut owners) => {}
+                        () = seed_is_back => {}
                     }
+                    sleep(AFTER_NEW_SEEDS).await;
                 }
             };
             tokio::select! {
@@ -73,6 +75,24 @@ impl ContentService {
                 () = shutdown.draining() => {}
             }
         })
+    }
+
+    /// A scheduler may list a seed that has returned before this node's next ping gets through, and a round then skips that seed.
+    fn until_seed_is_back(&self) -> impl Future<Output = ()> + use<> {
+        let parts = self.0.public.parts();
+        let seeds = parts
+            .swarm
+            .owners()
+            .into_iter()
+            .filter(|it| it.role == Role::Seed);
+        let mut returns = FuturesUnordered::from_iter(
+            seeds.filter_map(|it| parts.peers.reachability().until_back(&it)),
+        );
+        async move {
+            if returns.next().await.is_none() {
+                std::future::pending().await
+            }
+        }
     }
 
     /// Returns whether the registries and the seeds have answered for all.

@@ -21,7 +21,7 @@ use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
     Availability, BUSY_FOR, CHILD, ENDS_IN, KNOWN_HASHES, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX,
-    Priority, ResolveReply, ResolveRequest, SIGN, WINDOW,
+    Priority, ResolveMode, ResolveReply, ResolveRequest, SIGN, WINDOW,
 };
 use darner_proto::timeouts;
 use darner_proto::wire;
@@ -82,6 +82,8 @@ struct PeerRequest {
     path: String,
     headers: HeaderMap,
     body: Bytes,
+    /// How long the response is awaited after a ping has failed.
+    grace: Duration,
 }
 
 impl PeerRequest {
@@ -91,6 +93,15 @@ impl PeerRequest {
             path,
             headers: HeaderMap::new(),
             body: Bytes::new(),
+            grace: Duration::ZERO,
+        }
+    }
+
+    /// A request that follows a failure of the registry, so that only a peer can help.
+    fn in_outage(method: Method, path: String) -> Self {
+        Self {
+            grace: timeouts::LAST_SOURCE,
+            ..Self::new(method, path)
         }
     }
 }
@@ -170,9 +181,13 @@ impl Peers {
         request: &ResolveRequest,
     ) -> Result<(ResolveReply, Option<HeaderValue>), PeerError> {
         let body = wire::ResolveRequest::from(request).encode_to_vec();
+        let new = match request.mode {
+            ResolveMode::Held | ResolveMode::OtherThan(_) => PeerRequest::in_outage,
+            _ => PeerRequest::new,
+        };
         let peer_request = PeerRequest {
             body: body.into(),
-            ..PeerRequest::new(Method::POST, "/resolve".to_owned())
+            ..new(Method::POST, "/resolve".to_owned())
         };
         let mut response = self.send(host, peer_request).await?;
         let senders = response.headers_mut().remove(SENDERS);
@@ -332,7 +347,10 @@ impl Peers {
                     _ => Ok(response),
                 }
             };
-            let sent = self.reachability.guard(host, sending).await;
+            let sent = self
+                .reachability
+                .guard(host, peer_request.grace, sending)
+                .await;
             let response = sent.inspect_err(|_| span.fail("Unreachable"))?;
             span.status(response.status());
             Ok(response)

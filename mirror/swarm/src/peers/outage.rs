@@ -20,7 +20,7 @@ impl Peers {
     ) -> Result<OutageAnswer, PeerError> {
         let request = PeerRequest {
             body: wire::ResolveRequest::from(name).encode_to_vec().into(),
-            ..PeerRequest::new(Method::POST, "/outage".to_owned())
+            ..PeerRequest::in_outage(Method::POST, "/outage".to_owned())
         };
         self.outage_answer(host, request).await
     }
@@ -31,7 +31,7 @@ impl Peers {
         host: &Host,
         digest: &Digest,
     ) -> Result<OutageAnswer, PeerError> {
-        let request = PeerRequest::new(Method::GET, format!("/tasks/{digest}/public"));
+        let request = PeerRequest::in_outage(Method::GET, format!("/tasks/{digest}/public"));
         self.outage_answer(host, request).await
     }
 
@@ -44,7 +44,7 @@ impl Peers {
             body: wire::RegistryQuestion::from(question)
                 .encode_to_vec()
                 .into(),
-            ..PeerRequest::new(Method::POST, "/registry".to_owned())
+            ..PeerRequest::in_outage(Method::POST, "/registry".to_owned())
         };
         let bytes = read_bounded(self.send(host, request).await?).await?;
         let knowledge = wire::RegistryKnowledge::decode(bytes)

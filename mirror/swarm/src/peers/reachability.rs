@@ -5,7 +5,8 @@
 //! at once, until a later ping gets through. Requests to a node that refuses connections are still sent, since they cost
 //! no time. While this node receives pieces, its link may be full and lose pings, so silence must last longer to count.
 //!
-//! A node is pinged when it has not responded for half a second, and has 1.5 s to answer.
+//! A node is pinged when it has not responded for half a second, and has 1.5 s to answer. A request in an outage has no other
+//! source to fall back to, so it gives the ping two seconds.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -23,7 +24,7 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{PeerError, head};
 
@@ -164,13 +165,41 @@ impl Reachability {
 
     /// Pings `host` after a moment, and again while it answers: it may fall silent at any time.
     pub async fn until_silent(&self, host: &Host) {
+        self.until_silent_for(host, Duration::ZERO).await;
+    }
+
+    async fn until_silent_for(&self, host: &Host, grace: Duration) {
         loop {
-            sleep(timeouts::PING_AFTER).await;
-            let is_silent = self.ping(host).await == Some(Err(PingFailure::Silent));
-            if is_silent && self.unreachable(host).is_some() {
-                return;
+            match self.silent_since(host) {
+                Some(since) if since.elapsed() >= grace => return,
+                Some(since) => sleep_until(since + grace).await,
+                None => {
+                    sleep(timeouts::PING_AFTER).await;
+                    self.ping(host).await;
+                }
             }
         }
+    }
+
+    fn silent_since(&self, host: &Host) -> Option<Instant> {
+        let unreachable = self.unreachable(host)?;
+        (unreachable.failure == PingFailure::Silent).then_some(unreachable.since)
+    }
+
+    /// Ends when `host` answers again. `None` unless its last ping has failed.
+    pub fn until_back(&self, host: &Host) -> Option<impl Future<Output = ()> + use<>> {
+        let mut state = self.hosts.lock().get(host)?.subscribe();
+        state.borrow().unreachable()?;
+        Some(async move {
+            // The pings end when no request needs the host.
+            if state
+                .wait_for(|it| *it == PingState::Answered)
+                .await
+                .is_err()
+            {
+                std::future::pending().await
+            }
+        })
     }
 
     /// Records that `host` has responded to a request for pieces.
@@ -186,20 +215,23 @@ impl Reachability {
         }
     }
 
-    /// Waits for the response to a request for as long as `host` answers pings.
+    /// Waits for the response to a request for as long as `host` answers pings, and for `grace` after one has failed.
     pub(super) async fn guard<T>(
         &self,
         host: &Host,
+        grace: Duration,
         request: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
-        let unreachable = self.unreachable(host);
-        if unreachable.is_some_and(|it| it.failure == PingFailure::Silent) {
+        if self
+            .silent_since(host)
+            .is_some_and(|it| it.elapsed() >= grace)
+        {
             return Err(PeerError::NoPing);
         }
         let response = tokio::select! {
             biased;
             response = request => response,
-            () = self.until_silent(host) => return Err(PeerError::NoPing),
+            () = self.until_silent_for(host, grace) => return Err(PeerError::NoPing),
         };
         match &response {
             Ok(_) => self.responded(host),
@@ -329,7 +361,12 @@ mod tests {
             sleep(timeouts::PING_AFTER + timeouts::PING + PAUSE.first / 4).await;
             Ok(())
         };
-        assert!(reachability.guard(&slow, request).await.is_ok());
+        assert!(
+            reachability
+                .guard(&slow, Duration::ZERO, request)
+                .await
+                .is_ok()
+        );
         assert!((1..=3).contains(&server.seen().len()));
     }
 
@@ -338,10 +375,17 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = host_at("silent", listener.local_addr().unwrap());
         let reachability = reachability();
-        let waited = reachability.guard::<()>(&silent, std::future::pending());
+        let waited = reachability.guard::<()>(&silent, Duration::ZERO, std::future::pending());
         assert!(matches!(waited.await, Err(PeerError::NoPing)));
-        let unsent = reachability.guard(&silent, async { Ok(()) }).await;
+        let unsent = reachability
+            .guard(&silent, Duration::ZERO, async { Ok(()) })
+            .await;
         assert!(matches!(unsent, Err(PeerError::NoPing)));
+        let last_resort =
+            reachability.guard::<()>(&silent, PAUSE.first / 2, std::future::pending());
+        assert!(matches!(last_resort.await, Err(PeerError::NoPing)));
+        assert!(reachability.silent_since(&silent).unwrap() + PAUSE.first / 2 <= Instant::now());
+        let back = reachability.until_back(&silent).unwrap();
         assert!(reachability.is_cut_off_from_all([&silent].into_iter()));
         assert!(!reachability.is_cut_off_from_all([].into_iter()));
         reachability.sent_pieces(&host("other", Role::Mirror));
@@ -355,7 +399,14 @@ mod tests {
                 connections.push(stream);
             }
         }
-        assert!(reachability.guard(&silent, async { Ok(()) }).await.is_ok());
+        back.await;
+        assert!(reachability.until_back(&silent).is_none());
+        assert!(
+            reachability
+                .guard(&silent, Duration::ZERO, async { Ok(()) })
+                .await
+                .is_ok()
+        );
     }
 
     #[tokio::test]
@@ -363,7 +414,12 @@ mod tests {
         let (reachability, gone) = (reachability(), host("gone", Role::Seed));
         let failure = Err(PingFailure::NoConnection);
         assert_eq!(reachability.ping(&gone).await, Some(failure));
-        assert!(reachability.guard(&gone, async { Ok(()) }).await.is_ok());
+        assert!(
+            reachability
+                .guard(&gone, Duration::ZERO, async { Ok(()) })
+                .await
+                .is_ok()
+        );
         assert_eq!(reachability.unreachable(&gone), None);
         for number in 0..2 * MAX_PINGED {
             reachability.start_pings(&host(&format!("m-{number}"), Role::Mirror));
