@@ -27,7 +27,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// A real clock passes every hour. A jump must leave a round of renewals within a day.
 const LONG_STEP: Duration = HOUR.saturating_mul(20);
 const LONG_STEPS: usize = 2;
-/// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds for a ping.
+/// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds that a ping has in an outage.
 const STALLS_MS: [u64; 6] = [400, 1100, 1400, 1600, 1700, 1800];
 const CROWD: usize = 3 * MAX_FOUND;
 const EPISODES_PER_HISTORY: usize = 7;

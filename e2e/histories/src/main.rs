@@ -106,8 +106,20 @@ fn seeds_that_have_found_a_fault_keep_the_promises() {
         ),
         (3652, "a tag needs the verdict on a hanging registry"),
         (
+            5265,
+            "a failing registry refuses a token that it has just issued",
+        ),
+        (
+            5568,
+            "a seed that has missed a pull returns between two pings",
+        ),
+        (
             5936,
             "a mirror overtakes a slow seed behind a gateway without a route",
+        ),
+        (
+            5973,
+            "the only holder stalls for longer than a ping may take",
         ),
     ] {
         assert!(run_seed(seed), "seed {seed}: {situation}");

@@ -68,8 +68,8 @@ pub(super) struct ClusterModel {
     /// When the first outage began. No history has a registry return for longer than a minute.
     failing_since: Option<Duration>,
     withdrawals: Vec<KnownWithdrawal>,
-    /// A node needs two repositories to see that a registry refuses everyone. A jump of the clock cuts all connections, so the
-    /// node then renews its names with only its own knowledge.
+    /// A node needs two repositories to see that a registry refuses everyone. A jump of the clock or an expired certificate cuts
+    /// its connections, so the node then renews its names with only its own knowledge.
     taken_for_withdrawn: BTreeSet<DrawnRepository>,
     /// The tags of rollouts that a node with `open_in_outage` has had a part in, whether or not its pull has ended.
     rolled_out_listed: BTreeSet<DrawnTag>,
@@ -144,7 +144,12 @@ impl ClusterModel {
                     self.unknown_to_seeds.extend(self.named.keys());
                 }
             }
-            AgingEvent::Disturb(member, how) => drop(self.disturbed.insert(member, how)),
+            AgingEvent::Disturb(member, how) => {
+                self.disturbed.insert(member, how);
+                if let (Member::Mirror(node), Disturbance::Expired) = (member, how) {
+                    self.renew_alone(node);
+                }
+            }
             AgingEvent::Recover(member) => {
                 self.disturbed.remove(&member);
                 if self.failing_since.is_none() {
@@ -174,11 +179,9 @@ impl ClusterModel {
             AgingEvent::OutageEnds => self.outage = None,
             AgingEvent::TimePasses(time) => {
                 self.time += time;
-                let refused = self.pushed.keys().map(|it| it.repository).filter(|it| {
-                    self.failure(*it) == Some(OutageKind::RefusesEveryone)
-                        && self.is_only_one_of_a_node(*it)
-                });
-                self.taken_for_withdrawn.extend(Vec::from_iter(refused));
+                for node in self.nodes.clone() {
+                    self.renew_alone(node);
+                }
                 if time >= RENEWED_WITHIN && self.outage.is_none() {
                     self.renew();
                 }
@@ -237,10 +240,13 @@ impl ClusterModel {
         self.withdrawals.push(known);
     }
 
-    /// Nodes renew only public names, so only a client's pull sees that a private one is deleted.
+    /// Nodes renew only the public names that they hold, so only a client's pull sees that another one is deleted.
     fn renew(&mut self) {
         for known in &mut self.withdrawals {
+            let mut covered = self.pulls.iter().filter(|(_, name)| known.covers(*name));
+            let is_held = !self.seeds.is_empty() || covered.any(|it| self.nodes.contains(&it.0));
             known.is_common_knowledge |= self.disturbed.is_empty()
+                && is_held
                 && match known.withdrawal {
                     Withdrawal::DeleteTag(tag) => tag.repository.access == Access::Public,
                     Withdrawal::MakePrivate(_) => true,
@@ -383,15 +389,16 @@ impl ClusterModel {
         }
     }
 
-    /// Whether some node has pulled from this public repository, and from no other of its registry.
-    fn is_only_one_of_a_node(&self, repository: DrawnRepository) -> bool {
-        self.nodes.iter().any(|node| {
-            let pulled = self.pulls.iter().filter(|(by, _)| by == node);
-            let public = pulled
-                .map(|(_, name)| name.repository())
-                .filter(|it| it.registry == repository.registry && !self.is_private(*it));
-            BTreeSet::from_iter(public) == BTreeSet::from([repository])
-        })
+    /// A node without peers renews its names. Only one of the registries ever refuses everyone.
+    fn renew_alone(&mut self, node: DrawnNode) {
+        let pulled = self.pulls.iter().filter(|(by, _)| *by == node);
+        let refused = pulled.map(|(_, name)| name.repository()).filter(|it| {
+            self.failure(*it) == Some(OutageKind::RefusesEveryone) && !self.is_private(*it)
+        });
+        let refused = BTreeSet::from_iter(refused);
+        if refused.len() == 1 {
+            self.taken_for_withdrawn.extend(refused);
+        }
     }
 
     /// Whether the repository has always been private, and is not opened on the node now.
