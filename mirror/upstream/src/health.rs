@@ -88,6 +88,10 @@ impl HealthOwner {
         self.state.lock().has_just_failed(Instant::now())
     }
 
+    pub(crate) fn is_failing(&self) -> bool {
+        self.state.lock().is_failing()
+    }
+
     pub(crate) fn has_answered(&self) -> bool {
         self.context.answered.contains(&self.registry)
     }
@@ -150,7 +154,9 @@ impl Endpoint {
             return None;
         }
         let entry = timeout(ENTRY_TIMEOUT, Box::pin(probe::entry(self))).await;
-        verdict::of_entry(entry.ok()?.0)
+        let health = verdict::of_entry(entry.ok()?.0)?;
+        self.health.state.lock().entry_failed();
+        Some(health)
     }
 
     pub(crate) async fn check_route(&self) -> Result<(), UpstreamFault> {

@@ -22,6 +22,8 @@ pub struct RegistryStatus {
     pub is_out_of_reach: bool,
     /// The verdict of the last [probe](Upstream::probe), however old.
     pub health: RegistryHealth,
+    /// Whether a probe has found a failure since the last request that succeeded.
+    pub is_failing: bool,
     /// Whether it has ever sent this node content or a challenge, also before a restart.
     pub has_answered: bool,
 }
@@ -68,6 +70,7 @@ impl Upstream {
             missing_host: hosts.missing(),
             is_out_of_reach: self.inner.setup.is_unnamed && responded_at.is_none(),
             health: self.inner.registry.health.last(),
+            is_failing: self.inner.registry.health.is_failing(),
             has_answered: self.inner.registry.health.has_answered(),
         }
     }

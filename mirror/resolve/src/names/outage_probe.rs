@@ -5,12 +5,14 @@
 //! | 404 | `/v2/` gets 404 too, as from a gateway without a route |
 //! | 403 | `/v2/` gets 403 too, as for an address that a firewall refuses |
 //! | 401 or 403, at a registry with `public_registry` | a [probe](darner_mirror_upstream::Upstream::probe) finds that it refuses everyone, or is down |
-//! | 401 | `assume_down` names the registry; or a probe finds it down, and the same request then fails |
+//! | 401 | `assume_down` names the registry |
+//!
+//! Any other 401 causes a probe too, after which the [check](super::registry) may repeat its request.
 //!
 //! Each probe costs requests, so a node sends one only if the cluster has something to lose. A 403 for content is always checked, since its
 //! withdrawal would outrank the records of other nodes.
 
-use darner_mirror_upstream::{Access, DownCause, RegistryHealth, Upstream, UpstreamErrorKind};
+use darner_mirror_upstream::{DownCause, RegistryHealth};
 use darner_proto::id::{Role, repository_key};
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -70,13 +72,11 @@ impl OtherNodes {
                 _ => None,
             };
         }
-        // A registry that is going down may refuse a token that it has just issued. One that only seems down repeats its refusal.
         if kind == RefusalKind::Repository
             && request == RefusedRequest::Other
             && self.was_public(repository, false).await
-            && self.health(repository).await.is_down()
         {
-            return has_verdict(&upstream, repository, target).await.err();
+            self.health(repository).await;
         }
         let may_be_address = request == RefusedRequest::Forbidden
             || request == RefusedRequest::TokenForbidden && self.was_public(repository, true).await;
@@ -127,31 +127,5 @@ impl OtherNodes {
                 )
                 .await
                 .is_ok_and(|holders| !holders.is_empty())
-    }
-}
-
-/// Sends an anonymous `HEAD`. Succeeds if the registry serves or refuses the target.
-pub(super) async fn has_verdict(
-    upstream: &Upstream,
-    repository: &Repository,
-    target: &ResolveTarget,
-) -> Result<(), FailureCause> {
-    let (name, access) = (&repository.name, Access::Anonymous);
-    let error = match target {
-        ResolveTarget::Manifest(reference) => {
-            upstream.head_manifest(name, reference, access).await.err()
-        }
-        ResolveTarget::Blob(digest) => upstream.head_blob(name, digest, access).await.err(),
-    };
-    match error {
-        Some(error)
-            if !matches!(
-                error.kind(),
-                UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
-            ) =>
-        {
-            Err(error.failure_cause())
-        }
-        _ => Ok(()),
     }
 }

@@ -183,9 +183,7 @@ impl Records {
         let age = self
             .age(record.checked_ms, (Duration::ZERO, lifetimes.tag.1))
             .await;
-        let is_deleted = self.withdrawn_at(repository, Some(&target)).is_some()
-            && self.moved_to(repository, &target).is_none();
-        if is_deleted || !limit.admits(age.state) {
+        if self.is_deleted(repository, &target) || !limit.admits(age.state) {
             return None;
         }
         let found = self
@@ -206,6 +204,12 @@ impl Records {
         tag: Option<(&Tag, &TagRecord)>,
     ) -> Option<u64> {
         let target = tag.map(|(tag, _)| ResolveTarget::Manifest(Reference::Tag(tag.clone())));
+        if target
+            .as_ref()
+            .is_some_and(|it| self.is_deleted(repository, it))
+        {
+            return None;
+        }
         let lifetimes = self.lifetimes(
             &self.upstream(repository)?,
             repository,

@@ -7,6 +7,9 @@
 //! | a blob | `HEAD`; then `GET` for a byte if that is refused, or a node holds the blob for another repository |
 //!
 //! Any successful anonymous request for content also confirms that the repository is public.
+//!
+//! A registry that is going down may refuse a token that it has just issued, and one that has just returned passes the probe after
+//! a refusal. So around a failure, a refusal withdraws a held name only if the registry repeats it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +25,15 @@ use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, HeldDigest, LookupFailure, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::StatusCode;
 use tokio::time::Instant;
 
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind, digest_of};
 use super::coalescing::{self, UPSTREAM_PACING};
 use super::nodes::OtherNodes;
-use super::outage_probe::{RefusedRequest, has_verdict};
+use super::outage_probe::RefusedRequest;
 use super::records::{Records, StalenessLimit};
 use super::refusals::refusal_kind;
 use crate::flights::Flights;
@@ -202,13 +207,13 @@ impl RegistryChecks {
         let upstream = upstream.ok_or(FailureCause::NotContacted)?;
         let target = ResolveTarget::Manifest(reference.clone());
         let check = self.begin(&upstream, repository, &target, budget);
-        let head = check
-            .upstream
-            .head_manifest(&repository.name, reference, Access::Anonymous);
-        match head.await.map_err(|error| check.failure_of(&error)) {
-            Ok(head) => Ok(head.digest),
-            Err(failure) => Err(check.failed(failure, CheckMethod::Head).await),
-        }
+        let head = || {
+            let head = check
+                .upstream
+                .head_manifest(&repository.name, reference, Access::Anonymous);
+            head.map_err(|error| check.failure_of(&error)).boxed()
+        };
+        Ok(check.until_certain(CheckMethod::Head, head).await?.digest)
     }
 
     /// Sends a `HEAD` for the target. Succeeds if upstream gives a verdict.
@@ -225,13 +230,62 @@ impl RegistryChecks {
             .upstream(repository)
             .ok_or(FailureCause::NotContacted)?
             .within(budget);
-        has_verdict(&upstream, repository, target).await
+        let (name, access) = (&repository.name, Access::Anonymous);
+        let error = match target {
+            ResolveTarget::Manifest(reference) => {
+                upstream.head_manifest(name, reference, access).await.err()
+            }
+            ResolveTarget::Blob(digest) => upstream.head_blob(name, digest, access).await.err(),
+        };
+        match error {
+            Some(error)
+                if !matches!(
+                    error.kind(),
+                    UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
+                ) =>
+            {
+                Err(error.failure_cause())
+            }
+            _ => Ok(()),
+        }
     }
 }
 
 impl RunningCheck {
     async fn run(self, method: CheckMethod) -> LookupAnswer {
-        let result = match &self.target {
+        match self
+            .until_certain(method, || self.request(method).boxed())
+            .await
+        {
+            Ok(found) => self.found(found).await,
+            Err(answer) => answer,
+        }
+    }
+
+    /// Sends the request, and records a refusal.
+    async fn until_certain<'a, T>(
+        &self,
+        method: CheckMethod,
+        request: impl Fn() -> BoxFuture<'a, Result<T, CheckFailure>>,
+    ) -> Result<T, LookupAnswer> {
+        let is_failing = || self.upstream.status(None).is_failing;
+        let mut is_repeat = false;
+        loop {
+            let was_failing = is_failing();
+            let refusal = match request().await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => self.refusal_of(failure, method).await?,
+            };
+            if is_repeat || !(was_failing || is_failing()) || !self.would_withdraw(refusal.kind) {
+                self.record_refusal(refusal.kind, method).await;
+                return Err(LookupAnswer::Refused(refusal));
+            }
+            is_repeat = true;
+        }
+    }
+
+    async fn request(&self, method: CheckMethod) -> CheckResult {
+        match &self.target {
             ResolveTarget::Blob(digest) => self.head_blob(digest).await,
             ResolveTarget::Manifest(reference) if method == CheckMethod::Get => {
                 self.get_for_client(reference).await
@@ -242,10 +296,6 @@ impl RunningCheck {
                 self.get_by_digest(*digest, self.budget.clone()).await
             }
             ResolveTarget::Manifest(reference) => self.head_first(reference).await,
-        };
-        match result {
-            Ok(found) => self.found(found).await,
-            Err(failure) => self.failed(failure, method).await,
         }
     }
 
@@ -517,9 +567,14 @@ impl RunningCheck {
         })
     }
 
-    async fn failed(&self, failure: CheckFailure, method: CheckMethod) -> LookupAnswer {
+    /// Fails unless the registry has refused the target itself.
+    async fn refusal_of(
+        &self,
+        failure: CheckFailure,
+        method: CheckMethod,
+    ) -> Result<LookupRefusal, LookupAnswer> {
         let (response, request) = match failure {
-            CheckFailure::Failed(failure) => return LookupAnswer::Unavailable(failure),
+            CheckFailure::Failed(failure) => return Err(LookupAnswer::Unavailable(failure)),
             CheckFailure::TokenForbidden => (None, RefusedRequest::TokenForbidden),
             CheckFailure::Refused(Some(it)) if it.status == StatusCode::FORBIDDEN => {
                 (Some(it), RefusedRequest::Forbidden)
@@ -532,15 +587,27 @@ impl RunningCheck {
             .as_ref()
             .is_none_or(|response| response.status == StatusCode::FORBIDDEN);
         if is_about_access && method == CheckMethod::HeadInRefusal {
-            return FailureCause::RefusesAll.into();
+            return Err(FailureCause::RefusesAll.into());
         }
         let kind = refusal_kind(response.as_ref(), records.refused_name(repository, target));
         if (is_about_access || kind == RefusalKind::NotFound)
             && let Some(cause) =
                 Box::pin(nodes.outage_behind(repository, target, kind, request)).await
         {
-            return cause.into();
+            return Err(cause.into());
         }
+        Ok(LookupRefusal { kind, response })
+    }
+
+    fn would_withdraw(&self, kind: RefusalKind) -> bool {
+        let (records, repository) = (self.records(), &self.repository);
+        records.has_record(repository, &self.target)
+            || kind == RefusalKind::Repository && records.store.public_since(repository).is_some()
+    }
+
+    async fn record_refusal(&self, kind: RefusalKind, method: CheckMethod) {
+        let (nodes, records) = (&self.shared.nodes, self.records());
+        let (repository, target) = (&self.repository, &self.target);
         if kind == RefusalKind::NotFound && self.is_kept().await {
             let key = (repository.clone(), target.clone(), method);
             self.shared.missing.insert(key, Instant::now()).await;
@@ -551,7 +618,6 @@ impl RunningCheck {
         {
             nodes.have_owners_recheck(repository, target).await;
         }
-        LookupAnswer::Refused(LookupRefusal { kind, response })
     }
 
     /// Whether the target may still be served after upstream has removed it. Then "not found" is cached, or every pull on

@@ -222,6 +222,12 @@ impl Records {
         (record.checked_ms == withdrawn_ms).then_some(record.digest)
     }
 
+    /// Whether the tag is withdrawn, and has not merely moved.
+    pub(super) fn is_deleted(&self, repository: &Repository, tag: &ResolveTarget) -> bool {
+        self.withdrawn_at(repository, Some(tag)).is_some()
+            && self.moved_to(repository, tag).is_none()
+    }
+
     pub(super) fn keeps_removed(&self, repository: &Repository) -> bool {
         let upstream = self.upstream(repository);
         upstream.is_some_and(|upstream| !upstream.keep_removed().is_zero())

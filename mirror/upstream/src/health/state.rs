@@ -23,6 +23,8 @@ pub(super) struct HealthState {
     running_since: Option<Instant>,
     /// A request has succeeded since the last probe.
     has_served: bool,
+    /// The last probe, or the last check of `/v2/` alone, has found a failure, and no request has succeeded since.
+    is_failing: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +69,7 @@ impl HealthState {
     pub(super) fn probe_ended(&mut self, health: RegistryHealth, now: Instant) -> bool {
         let before = self.last();
         self.has_served = false;
+        self.is_failing = health != RegistryHealth::Healthy;
         self.last = Some(EndedProbe {
             health,
             began_at: self.running_since.take().unwrap_or(now),
@@ -76,7 +79,15 @@ impl HealthState {
     }
 
     pub(super) fn request_succeeded(&mut self) {
-        self.has_served = true;
+        (self.has_served, self.is_failing) = (true, false);
+    }
+
+    pub(super) fn entry_failed(&mut self) {
+        self.is_failing = true;
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.is_failing
     }
 
     pub(super) fn last(&self) -> RegistryHealth {
@@ -135,6 +146,18 @@ mod tests {
         assert!(!state.has_just_failed(ended + DOWN_FOR));
         state.probe_ended(Healthy, ended + DOWN_FOR);
         assert!(!state.has_just_failed(ended + DOWN_FOR));
+    }
+
+    #[test]
+    fn a_failure_ends_with_an_answer_or_a_healthy_probe() {
+        let (mut state, ended) = after(FAILS);
+        assert!(state.is_failing());
+        state.request_succeeded();
+        assert!(!state.is_failing());
+        state.entry_failed();
+        assert!(state.is_failing());
+        state.probe_ended(Healthy, ended);
+        assert!(!state.is_failing());
     }
 
     #[test]
