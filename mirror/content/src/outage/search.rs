@@ -32,8 +32,9 @@ use super::holder::{HolderRules, OutageHolding};
 use super::keys::{self, ConfirmedPeriod};
 use crate::{ContentService, ResolutionReason};
 
-/// The holders are asked beside a probe that takes this long, since their own probes will take as long.
-const ASK_BESIDE_PROBE_AFTER: Duration = Duration::from_secs(1);
+/// At a hanging registry, the holders' probes take as long as this node's. So the holders are asked beside the probe once the
+/// client has waited this long.
+const ASK_BESIDE_PROBE_AFTER: Duration = Duration::from_millis(1250);
 const ANNOUNCEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The search for one request.
@@ -41,6 +42,7 @@ pub(super) struct OutageSearch<'a> {
     service: &'a ContentService,
     upstream: &'a Upstream,
     repository: &'a Repository,
+    began_at: Instant,
     deadline: Instant,
     opening: OnceCell<PrivateOpening>,
     may_give_out: OnceCell<bool>,
@@ -144,6 +146,7 @@ impl<'a> OutageSearch<'a> {
             service,
             upstream,
             repository,
+            began_at: Instant::now(),
             deadline,
             opening: OnceCell::new(),
             may_give_out: OnceCell::new(),
@@ -492,7 +495,8 @@ impl<'a> OutageSearch<'a> {
     /// The result of `work`, if this node finds the registry down.
     async fn while_down<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut is_down = self.is_down().boxed();
-        let (is_down, result) = match timeout(ASK_BESIDE_PROBE_AFTER, &mut is_down).await {
+        let ask_at = self.began_at + ASK_BESIDE_PROBE_AFTER;
+        let (is_down, result) = match timeout_at(ask_at, &mut is_down).await {
             Ok(false) => return None,
             Ok(true) => (true, work.await),
             Err(_) => tokio::join!(is_down, work),
