@@ -112,14 +112,14 @@ impl<'a> NodeClients<'a> {
         }
     }
 
-    /// Fails unless the name resolves to one of `allowed`, and all of that image arrives.
+    /// Fails unless the name resolves to one of `allowed`, and all of that image arrives. Returns that image.
     pub(super) async fn pull(
         &self,
         runtime: &mut AgingRuntime,
         name: DrawnName,
         login: Login,
         allowed: &[DrawnImage],
-    ) -> Result<()> {
+    ) -> Result<DrawnImage> {
         let pull = async {
             let mut client = self.client(name, login);
             let digest = client.resolve(name, &self.images[&name.image]).await?;
@@ -135,7 +135,8 @@ impl<'a> NodeClients<'a> {
             );
             runtime
                 .pull(&mut client, DrawnName { image, ..name }, content)
-                .await
+                .await?;
+            Ok(image)
         };
         let pulled = timeout(PULL_TIMEOUT, pull).await;
         let pulled = pulled.unwrap_or_else(|_| Err(anyhow!("no end after {PULL_TIMEOUT:?}")));

@@ -121,6 +121,10 @@ fn seeds_that_have_found_a_fault_keep_the_promises() {
             5973,
             "the only holder stalls for longer than a ping may take",
         ),
+        (
+            6324,
+            "a gateway finds its route between a 404 and the probe",
+        ),
     ] {
         assert!(run_seed(seed), "seed {seed}: {situation}");
     }

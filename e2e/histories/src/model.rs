@@ -71,8 +71,8 @@ pub(super) struct ClusterModel {
     /// A node needs two repositories to see that a registry refuses everyone. A jump of the clock or an expired certificate cuts
     /// its connections, so the node then renews its names with only its own knowledge.
     taken_for_withdrawn: BTreeSet<DrawnRepository>,
-    /// The tags of rollouts that a node with `open_in_outage` has had a part in, whether or not its pull has ended.
-    rolled_out_listed: BTreeSet<DrawnTag>,
+    /// The pulls of rollouts, whether or not they have ended.
+    begun_pulls: Vec<(DrawnNode, DrawnName)>,
 }
 
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl ClusterModel {
             failing_since: None,
             withdrawals: Vec::new(),
             taken_for_withdrawn: BTreeSet::new(),
-            rolled_out_listed: BTreeSet::new(),
+            begun_pulls: Vec::new(),
         }
     }
 
@@ -169,9 +169,8 @@ impl ClusterModel {
                 outage,
                 ..
             } => {
-                if nodes.iter().any(|it| self.lists(*it)) {
-                    self.rolled_out_listed.insert(image.tag);
-                }
+                self.begun_pulls
+                    .extend(nodes.iter().map(|it| (*it, image.by_tag())));
                 self.name(image);
                 self.fail(outage);
             }
@@ -211,7 +210,7 @@ impl ClusterModel {
         if !self.seeds.iter().all(is_heard) {
             self.unknown_to_seeds.insert(name.image.tag);
         }
-        if !name.is_digest {
+        if !name.is_digest && self.outage.is_none() {
             self.name(name.image);
         }
         self.pulls.push((node, name));
@@ -244,7 +243,12 @@ impl ClusterModel {
     fn renew(&mut self) {
         for known in &mut self.withdrawals {
             let mut covered = self.pulls.iter().filter(|(_, name)| known.covers(*name));
-            let is_held = !self.seeds.is_empty() || covered.any(|it| self.nodes.contains(&it.0));
+            let is_held = covered.any(|(node, name)| {
+                self.nodes.contains(node)
+                    || !self.seeds.is_empty()
+                        && self.through_seeds.contains(name)
+                        && !self.before_install.contains(&name.repository())
+            });
             known.is_common_knowledge |= self.disturbed.is_empty()
                 && is_held
                 && match known.withdrawal {
@@ -359,6 +363,7 @@ impl ClusterModel {
                     || with_listed && repository.access == Access::Listed)
                 && name.image.kind == ImageKind::Ordinary
                 && !self.is_withdrawn(*name)
+                && !self.taken_for_withdrawn.contains(&repository)
                 && self
                     .givers(*name)
                     .iter()
@@ -398,6 +403,12 @@ impl ClusterModel {
         let refused = BTreeSet::from_iter(refused);
         if refused.len() == 1 {
             self.taken_for_withdrawn.extend(refused);
+            // The other nodes hear of that, and may be left with one repository too.
+            if self.known_projects(HUB, false) < 2 {
+                let all = self.pushed.keys().map(|it| it.repository);
+                let public = all.filter(|it| it.registry == HUB && it.access == Access::Public);
+                self.taken_for_withdrawn.extend(public);
+            }
         }
     }
 
@@ -463,9 +474,9 @@ impl ClusterModel {
     fn expectation(&self, node: DrawnNode, name: DrawnName, login: Login) -> Option<Expectation> {
         let repository = name.repository();
         if repository.access != Access::Public {
-            let mut pulls = self.pulls.iter();
-            let was_ever_listed = self.rolled_out_listed.contains(&name.image.tag)
-                || pulls.any(|(by, it)| it.image.tag == name.image.tag && self.lists(*by));
+            let mut pulls = self.pulls.iter().chain(&self.begun_pulls);
+            let was_ever_listed =
+                pulls.any(|(by, it)| it.image.tag == name.image.tag && self.lists(*by));
             let is_open = self.is_opened(node, repository, login)
                 && (was_ever_listed || !self.is_pulled(name));
             if !is_open {
@@ -549,7 +560,7 @@ impl ClusterModel {
         let heads =
             |name: &DrawnName| HEADS_PER_NAME + usize::from(self.named(name.image.tag).len() > 1);
         // A holder asks for itself unless a seed gives it a recent answer. A seed that has just restarted may give none.
-        let pulls = BTreeSet::from_iter(self.pulls.iter().copied());
+        let pulls = BTreeSet::from_iter(self.pulls.iter().chain(&self.begun_pulls).copied());
         let of_holders = pulls.iter().filter(|(node, _)| self.nodes.contains(node));
         for (_, name) in of_holders {
             *limits.entry(name.repository()).or_default() += heads(name);

@@ -270,16 +270,15 @@ impl HistoryReplay {
             )
         };
         let clients = BTreeMap::from_iter(nodes.iter().map(clients));
+        let allowed = self.model.named(image.tag);
         let pulls = self.nodes.runtimes.iter_mut().map(async |(node, runtime)| {
-            let pull = clients
-                .get(node)?
-                .pull(runtime, name, login, std::slice::from_ref(&image));
-            pull.await.ok().map(|()| *node)
+            let pull = clients.get(node)?.pull(runtime, name, login, allowed);
+            Some((*node, pull.await.ok()?))
         });
         let holders = self.nodes.simulation.run(join_all(pulls));
         self.registries.set_outage(Some(outage));
-        for node in holders.into_iter().flatten() {
-            self.record(&AgingEvent::Pull(node, name, login));
+        for (node, pulled) in holders.into_iter().flatten() {
+            self.record(&AgingEvent::Pull(node, pulled.by_tag(), login));
         }
         self.announced_at = self.now() + ANNOUNCED_WITHIN;
     }
@@ -426,16 +425,16 @@ impl HistoryReplay {
         }
         // The first pull on a node waits longest for a hanging registry. Other requests would show the hang sooner.
         let waits_longest = |(name, _): &(DrawnName, _)| {
-            let hangs = self
-                .model
-                .failure(name.repository())
-                .is_some_and(OutageKind::hangs);
-            hangs && !name.is_digest && !self.model.is_private(name.repository())
+            let failure = self.model.failure(name.repository());
+            failure.is_some_and(OutageKind::hangs) && !name.is_digest
         };
-        let first = served
-            .iter()
-            .position(waits_longest)
-            .map(|at| served.remove(at));
+        let mut waiting =
+            Vec::from_iter((0..served.len()).filter(|at| waits_longest(&served[*at])));
+        // Nodes take turns to begin with a public and a private image.
+        waiting.sort_by_key(|at| {
+            self.model.is_private(served[*at].0.repository()) == node.number.is_multiple_of(2)
+        });
+        let first = waiting.first().map(|at| served.remove(*at));
         if let Some((name, _)) = first.as_ref().filter(|_| self.model.disturbed.is_empty()) {
             violations.extend(simulation.run(clients.check_first_wait(*name)));
         }
