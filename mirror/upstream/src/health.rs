@@ -65,7 +65,7 @@ pub(crate) struct HealthOwner {
     registry: RegistryName,
     context: Arc<HealthContext>,
     state: Mutex<HealthState>,
-    probe_ended: Notify,
+    probe_advanced: Notify,
 }
 
 impl HealthOwner {
@@ -74,7 +74,7 @@ impl HealthOwner {
             registry: registry.clone(),
             context: context.clone(),
             state: Mutex::default(),
-            probe_ended: Notify::new(),
+            probe_advanced: Notify::new(),
         }
     }
 
@@ -109,11 +109,16 @@ impl HealthOwner {
         is_assumed.then_some(RegistryHealth::Down(DownCause::Assumed))
     }
 
+    fn record_manifest_step(&self) {
+        self.state.lock().reached_manifests();
+        self.probe_advanced.notify_waiters();
+    }
+
     fn record(&self, health: RegistryHealth) {
         if self.state.lock().probe_ended(health, Instant::now()) {
             tracing::info!(registry = %self.registry, %health, "the registry's health has changed");
         }
-        self.probe_ended.notify_waiters();
+        self.probe_advanced.notify_waiters();
     }
 }
 
@@ -122,12 +127,12 @@ impl Endpoint {
     pub(crate) async fn probe(self: &Arc<Self>) -> RegistryHealth {
         let arrived_at = Instant::now();
         loop {
-            let ended = self.health.probe_ended.notified();
+            let advanced = self.health.probe_advanced.notified();
             match self.step(arrived_at) {
                 HealthStep::Known(health) => return health,
                 HealthStep::Start => {}
-                HealthStep::Wait(Some(until)) => drop(timeout_at(until, ended).await),
-                HealthStep::Wait(None) => ended.await,
+                HealthStep::Wait(Some(until)) => drop(timeout_at(until, advanced).await),
+                HealthStep::Wait(None) => advanced.await,
             }
         }
     }

@@ -54,6 +54,7 @@ pub(super) async fn run(endpoint: &Endpoint) -> RegistryHealth {
         findings.token = token(endpoint, service, None).await.err();
     }
     if findings.needs_manifests() {
+        endpoint.health.record_manifest_step();
         findings.manifests = manifests(endpoint, service.as_ref()).await;
     }
     findings.verdict()

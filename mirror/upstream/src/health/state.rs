@@ -8,19 +8,21 @@ use std::time::Duration;
 use darner_proto::timeouts::HANGING_REGISTRY;
 use tokio::time::Instant;
 
-use super::verdict::{PrivateOpening, RegistryHealth};
+use super::verdict::{DownCause, PrivateOpening, RegistryHealth};
 
 /// A rollout costs a failing registry one probe per node in this time.
 const DOWN_FOR: Duration = Duration::from_secs(1);
 /// For this long after a failed probe, requests are sent once. A pull in an outage probes more often than that.
 const NO_RETRIES_FOR: Duration = Duration::from_secs(5);
-/// For this long after a probe without a response, the next one need not be awaited to its end.
+/// For this long after a probe without a response, the next one need not be awaited to its end if it hangs at the same step.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct HealthState {
     last: Option<EndedProbe>,
     running_since: Option<Instant>,
+    /// The running probe has got past `/v2/` and the token.
+    is_at_manifests: bool,
     /// A request has succeeded since the last probe.
     has_served: bool,
     /// The last probe, or the last check of `/v2/` alone, has found a failure, and no request has succeeded since.
@@ -39,7 +41,7 @@ pub(super) enum HealthStep {
     Known(RegistryHealth),
     /// The caller starts a probe.
     Start,
-    /// For the end of the running probe, or until this time.
+    /// For the next step of the running probe, or until this time.
     Wait(Option<Instant>),
 }
 
@@ -60,15 +62,31 @@ impl HealthState {
             .last
             .filter(|it| it.health.is_silent() && began_at < it.ended_at + SILENT_FOR);
         match silent {
-            Some(last) if now >= began_at + HANGING_REGISTRY => HealthStep::Known(last.health),
-            _ => HealthStep::Wait(silent.map(|_| began_at + HANGING_REGISTRY)),
+            Some(_) if now < began_at + HANGING_REGISTRY => {
+                HealthStep::Wait(Some(began_at + HANGING_REGISTRY))
+            }
+            Some(last) if last.health == self.if_silent() => HealthStep::Known(last.health),
+            _ => HealthStep::Wait(None),
         }
+    }
+
+    /// The verdict of the running probe, if it gets no further response.
+    fn if_silent(&self) -> RegistryHealth {
+        RegistryHealth::Down(if self.is_at_manifests {
+            DownCause::ManifestsSilent
+        } else {
+            DownCause::Silence
+        })
+    }
+
+    pub(super) fn reached_manifests(&mut self) {
+        self.is_at_manifests = true;
     }
 
     /// Returns whether the verdict has changed.
     pub(super) fn probe_ended(&mut self, health: RegistryHealth, now: Instant) -> bool {
         let before = self.last();
-        self.has_served = false;
+        (self.has_served, self.is_at_manifests) = (false, false);
         self.is_failing = health != RegistryHealth::Healthy;
         self.last = Some(EndedProbe {
             health,
@@ -109,7 +127,6 @@ mod tests {
     use HealthStep::{Known, Start, Wait};
     use RegistryHealth::Healthy;
 
-    use super::super::DownCause;
     use super::*;
 
     const FAILS: RegistryHealth = RegistryHealth::Down(DownCause::NoConnection);
@@ -158,6 +175,22 @@ mod tests {
         assert!(state.is_failing());
         state.probe_ended(Healthy, ended);
         assert!(!state.is_failing());
+    }
+
+    #[test]
+    fn a_hang_at_another_step_is_awaited() {
+        let manifests = RegistryHealth::Down(DownCause::ManifestsSilent);
+        for (last, before, at_manifests) in [
+            (SILENT, Known(SILENT), Wait(None)),
+            (manifests, Wait(None), Known(manifests)),
+        ] {
+            let (mut state, ended) = after(last);
+            let (began, later) = (ended + DOWN_FOR, ended + DOWN_FOR + HANGING_REGISTRY);
+            assert_eq!(state.next(began, began), Start);
+            assert_eq!(state.next(began, later), before);
+            state.reached_manifests();
+            assert_eq!(state.next(began, later), at_manifests);
+        }
     }
 
     #[test]
