@@ -114,11 +114,14 @@ impl HealthOwner {
         self.probe_advanced.notify_waiters();
     }
 
-    fn record(&self, health: RegistryHealth) {
-        if self.state.lock().probe_ended(health, Instant::now()) {
+    /// Returns whether another probe follows at once.
+    fn record(&self, health: RegistryHealth) -> bool {
+        let (now, mut state) = (Instant::now(), self.state.lock());
+        if state.probe_ended(health, now) {
             tracing::info!(registry = %self.registry, %health, "the registry's health has changed");
         }
         self.probe_advanced.notify_waiters();
+        state.probes_again(now)
     }
 }
 
@@ -148,7 +151,9 @@ impl Endpoint {
                 clippy::disallowed_methods,
                 reason = "a stopping process must not wait for it, and it ends by itself"
             )]
-            tokio::spawn(async move { endpoint.health.record(probe::run(&endpoint).await) });
+            tokio::spawn(
+                async move { while endpoint.health.record(probe::run(&endpoint).await) {} },
+            );
         }
         step
     }

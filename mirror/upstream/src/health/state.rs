@@ -2,6 +2,8 @@
 //!
 //! One probe runs at a time. "Down" stands for a moment. Any other verdict serves only the callers that arrived before its probe
 //! began, since it may let a refusal withdraw an image.
+//!
+//! A pull asks a holder several times. So while callers ask about a registry that hangs, one probe follows another, and no caller waits for a new one.
 
 use std::time::Duration;
 
@@ -23,6 +25,8 @@ pub(super) struct HealthState {
     running_since: Option<Instant>,
     /// The running probe has got past `/v2/` and the token.
     is_at_manifests: bool,
+    /// A further caller has arrived during the running probe.
+    is_followed: bool,
     /// A request has succeeded since the last probe.
     has_served: bool,
     /// The last probe, or the last check of `/v2/` alone, has found a failure, and no request has succeeded since.
@@ -52,12 +56,16 @@ impl HealthState {
                 || last.health.is_down() && arrived_at < last.ended_at + DOWN_FOR
         };
         if let Some(last) = self.last.filter(stands) {
-            return HealthStep::Known(last.health);
+            let uses_hang = last.health.is_silent() && arrived_at > last.ended_at;
+            if !uses_hang || self.running_since.is_some() {
+                return HealthStep::Known(last.health);
+            }
         }
         let Some(began_at) = self.running_since else {
             self.running_since = Some(now);
             return HealthStep::Start;
         };
+        self.is_followed |= arrived_at > began_at;
         let silent = self
             .last
             .filter(|it| it.health.is_silent() && began_at < it.ended_at + SILENT_FOR);
@@ -94,6 +102,13 @@ impl HealthState {
             ended_at: now,
         });
         health != before
+    }
+
+    /// Whether the task that has just ended a probe begins the next one.
+    pub(super) fn probes_again(&mut self, now: Instant) -> bool {
+        let again = std::mem::take(&mut self.is_followed) && self.last().is_silent();
+        self.running_since = again.then_some(now);
+        again
     }
 
     pub(super) fn request_succeeded(&mut self) {
@@ -191,6 +206,22 @@ mod tests {
             state.reached_manifests();
             assert_eq!(state.next(began, later), at_manifests);
         }
+    }
+
+    #[test]
+    fn probes_follow_each_other_only_while_callers_use_the_hang() {
+        let (mut state, ended) = after(SILENT);
+        assert!(!state.probes_again(ended));
+        let (began, later) = (ended + MOMENT, ended + 2 * DOWN_FOR);
+        assert_eq!(state.next(began, began), Start);
+        assert_eq!(state.next(began, began), Known(SILENT));
+        assert_eq!(state.next(later, later), Known(SILENT));
+        state.probe_ended(SILENT, later);
+        assert!(state.probes_again(later));
+        let next = later + DOWN_FOR;
+        assert_eq!(state.next(next, next), Known(SILENT));
+        state.probe_ended(Healthy, next);
+        assert!(!state.probes_again(next));
     }
 
     #[test]
