@@ -95,7 +95,7 @@ fn a_public_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> 
 
 #[test]
 fn seeds_that_have_found_a_fault_keep_the_promises() {
-    for (seed, situation) in [
+    run_situations(&[
         (
             3030,
             "a seed still waits for a request from an earlier outage",
@@ -106,16 +106,23 @@ fn seeds_that_have_found_a_fault_keep_the_promises() {
         ),
         (3652, "a tag needs the verdict on a hanging registry"),
         (
+            5936,
+            "a mirror overtakes a slow seed behind a gateway without a route",
+        ),
+    ]);
+}
+
+#[test]
+#[ignore = "./test all: slow"]
+fn further_seeds_that_have_found_a_fault_keep_the_promises() {
+    run_situations(&[
+        (
             5265,
             "a failing registry refuses a token that it has just issued",
         ),
         (
             5568,
             "a seed that has missed a pull returns between two pings",
-        ),
-        (
-            5936,
-            "a mirror overtakes a slow seed behind a gateway without a route",
         ),
         (
             5973,
@@ -125,8 +132,21 @@ fn seeds_that_have_found_a_fault_keep_the_promises() {
             6324,
             "a gateway finds its route between a 404 and the probe",
         ),
-    ] {
-        assert!(run_seed(seed), "seed {seed}: {situation}");
+        (
+            6648,
+            "the only holder of an earlier image has seen its tag refused",
+        ),
+        (7264, "a token service hangs after the manifests have"),
+        (
+            10177,
+            "a holder's probe ends before the second request of a pull",
+        ),
+    ]);
+}
+
+fn run_situations(situations: &[(u64, &str)]) {
+    for (seed, situation) in situations {
+        assert!(run_seed(*seed), "seed {seed}: {situation}");
     }
 }
 
