@@ -18,9 +18,8 @@ use darner_proto::name::Reference;
 use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -44,13 +43,15 @@ impl ContentService {
         Box::pin(async move {
             let rounds = async {
                 let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
-                let mut owners = self.0.public.parts().swarm.watch_owners();
+                let parts = self.0.public.parts();
+                let mut owners = parts.swarm.watch_owners();
+                let mut returns = parts.peers.reachability().watch_returning_seeds();
                 sleep(FIRST_ROUND_AFTER).await;
                 // A new seed starts a round on all nodes at once. That round leaves this time alone, so regular rounds stay apart.
                 let mut regular_at = Instant::now();
                 loop {
                     owners.mark_unchanged();
-                    let seed_is_back = self.until_seed_is_back();
+                    returns.mark_unchanged();
                     let is_complete = Box::pin(self.renew_due_names(&mut schedule)).await;
                     if regular_at <= Instant::now() {
                         regular_at = Instant::now() + ROUND_PAUSES.longest;
@@ -65,7 +66,7 @@ impl ContentService {
                     tokio::select! {
                         () = sleep_until(next_at) => continue,
                         () = until_seeds_are_listed(&mut owners) => {}
-                        () = seed_is_back => {}
+                        Ok(()) = returns.changed() => {}
                     }
                     sleep(AFTER_NEW_SEEDS).await;
                 }
@@ -75,24 +76,6 @@ impl ContentService {
                 () = shutdown.draining() => {}
             }
         })
-    }
-
-    /// A scheduler may list a seed that has returned before this node's next ping gets through, and a round then skips that seed.
-    fn until_seed_is_back(&self) -> impl Future<Output = ()> + use<> {
-        let parts = self.0.public.parts();
-        let seeds = parts
-            .swarm
-            .owners()
-            .into_iter()
-            .filter(|it| it.role == Role::Seed);
-        let mut returns = FuturesUnordered::from_iter(
-            seeds.filter_map(|it| parts.peers.reachability().until_back(&it)),
-        );
-        async move {
-            if returns.next().await.is_none() {
-                std::future::pending().await
-            }
-        }
     }
 
     /// Returns whether the registries and the seeds have answered for all.

@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::id::{Host, HostId};
+use darner_proto::id::{Host, HostId, Role};
 use darner_proto::peer::PATH_PREFIX;
 use darner_proto::scheduler::PingFailure;
 use darner_proto::timeouts;
@@ -46,6 +46,7 @@ pub struct Reachability {
     connector: Connector,
     shutdown: ProcessShutdown,
     hosts: Arc<Mutex<PingedHosts>>,
+    returning_seeds: watch::Sender<()>,
 }
 
 /// Each entry has a task that pings the host, and removes the entry in the end.
@@ -117,6 +118,7 @@ impl Reachability {
             connector,
             shutdown,
             hosts: Arc::default(),
+            returning_seeds: watch::Sender::default(),
         }
     }
 
@@ -186,20 +188,9 @@ impl Reachability {
         (unreachable.failure == PingFailure::Silent).then_some(unreachable.since)
     }
 
-    /// Ends when `host` answers again. `None` unless its last ping has failed.
-    pub fn until_back(&self, host: &Host) -> Option<impl Future<Output = ()> + use<>> {
-        let mut state = self.hosts.lock().get(host)?.subscribe();
-        state.borrow().unreachable()?;
-        Some(async move {
-            // The pings end when no request needs the host.
-            if state
-                .wait_for(|it| *it == PingState::Answered)
-                .await
-                .is_err()
-            {
-                std::future::pending().await
-            }
-        })
+    /// Changes whenever a seed that could not be reached answers again.
+    pub fn watch_returning_seeds(&self) -> watch::Receiver<()> {
+        self.returning_seeds.subscribe()
     }
 
     /// Records that `host` has responded to a request for pieces.
@@ -211,7 +202,20 @@ impl Reachability {
     /// Records that `host` is alive, whatever its pings say.
     pub fn responded(&self, host: &Host) {
         if let Some(state) = self.hosts.lock().get(host) {
-            state.send_replace(PingState::Answered);
+            self.record(host, state, Ok(()));
+        }
+    }
+
+    fn record(
+        &self,
+        host: &Host,
+        state: &watch::Sender<PingState>,
+        result: Result<(), PingFailure>,
+    ) {
+        let was_failing = state.borrow().unreachable().is_some();
+        state.send_modify(|state| state.record(result));
+        if was_failing && result.is_ok() && host.role == Role::Seed {
+            self.returning_seeds.send_replace(());
         }
     }
 
@@ -268,7 +272,6 @@ impl Reachability {
     }
 
     async fn ping_until_answered(&self, host: &Host, state: &watch::Sender<PingState>) {
-        let record = |result| state.send_modify(|state| state.record(result));
         let (mut pause, mut is_logged) = (PAUSE.first, false);
         loop {
             let mut ping = pin!(self.send_ping(host));
@@ -276,7 +279,7 @@ impl Reachability {
             for _ in 0..2 {
                 let result = timeout(timeouts::PING, &mut ping).await;
                 let result = result.ok();
-                record(result.unwrap_or(Err(PingFailure::Silent)));
+                self.record(host, state, result.unwrap_or(Err(PingFailure::Silent)));
                 if result.is_some() {
                     break;
                 }
@@ -385,12 +388,13 @@ mod tests {
             reachability.guard::<()>(&silent, PAUSE.first / 2, std::future::pending());
         assert!(matches!(last_resort.await, Err(PeerError::NoPing)));
         assert!(reachability.silent_since(&silent).unwrap() + PAUSE.first / 2 <= Instant::now());
-        let back = reachability.until_back(&silent).unwrap();
+        let returns = reachability.watch_returning_seeds();
         assert!(reachability.is_cut_off_from_all([&silent].into_iter()));
         assert!(!reachability.is_cut_off_from_all([].into_iter()));
         reachability.sent_pieces(&host("other", Role::Mirror));
         assert_eq!(reachability.unreachable(&silent), None);
         reachability.hosts.lock().pieces_at = None;
+        assert!(!returns.has_changed().unwrap());
         let mut connections = Vec::new();
         while reachability.unreachable(&silent).is_some() {
             if let Ok(accepted) = timeout(PAUSE.first / 10, listener.accept()).await {
@@ -399,8 +403,7 @@ mod tests {
                 connections.push(stream);
             }
         }
-        back.await;
-        assert!(reachability.until_back(&silent).is_none());
+        assert!(returns.has_changed().unwrap());
         assert!(
             reachability
                 .guard(&silent, Duration::ZERO, async { Ok(()) })
