@@ -161,6 +161,8 @@ pub(super) enum OutageKind {
     /// The registry still checks access, and then responds with 502.
     StorageFails,
     StorageHangs,
+    /// Only `/v2/` and the token service respond, as when the check of access waits for a database.
+    RepositoriesHang,
     /// A firewall answers every path with 403.
     RefusesAddresses,
     ExpiredCertificate,
@@ -171,7 +173,7 @@ impl OutageKind {
     pub(super) fn hangs(self) -> bool {
         matches!(
             self,
-            Self::Hangs | Self::TokenServiceHangs | Self::StorageHangs
+            Self::Hangs | Self::TokenServiceHangs | Self::StorageHangs | Self::RepositoriesHang
         )
     }
 

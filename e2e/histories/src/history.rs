@@ -131,6 +131,35 @@ pub(super) fn crowded(access: Access) -> History {
     drawing.into_history()
 }
 
+/// A new node pulls a listed image, and the registry sends it not even a challenge.
+pub(super) fn without_challenge(topology: Topology) -> History {
+    let mut drawing = AgingDrawing::new(0, topology, Opening::Everywhere);
+    let image = drawing.push_private(Access::Listed);
+    let holder = drawing.join(RuntimeKind::Containerd, Vec::new());
+    drawing.pull(holder, image.by_tag());
+    drawing.add(AgingEvent::OutageBegins([OutageKind::RepositoriesHang; 2]));
+    drawing.on_new_node(AgingEvent::Check);
+    drawing.into_history()
+}
+
+/// A seed misses the pull of a moved tag, and returns before any scheduler has given it up.
+pub(super) fn beside_paused_seed() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
+    let old = drawing.push_to_new_repository(Some(HUB), None);
+    let (holder, seed) = (
+        drawing.join(RuntimeKind::Docker, Vec::new()),
+        Member::Seed(1),
+    );
+    drawing.pull(holder, old.by_tag());
+    let new = drawing.push(old.tag, None);
+    drawing.add(AgingEvent::Disturb(seed, Disturbance::Frozen));
+    drawing.pull(holder, new.by_tag());
+    drawing.add(AgingEvent::Recover(seed));
+    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    drawing.on_new_node(AgingEvent::Check);
+    drawing.into_history()
+}
+
 struct AgingDrawing {
     random: SeededRandom,
     topology: Topology,

@@ -94,6 +94,17 @@ fn a_public_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> 
 }
 
 #[test]
+fn a_listed_image_opens_if_the_registry_hangs_before_its_challenge() -> Result<()> {
+    report::run(&history::without_challenge(event::Topology::OneSeed))?;
+    report::run(&history::without_challenge(event::Topology::WithoutSeeds))
+}
+
+#[test]
+fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
+    report::run(&history::beside_paused_seed())
+}
+
+#[test]
 fn seeds_that_have_found_a_fault_keep_the_promises() {
     run_situations(&[
         (

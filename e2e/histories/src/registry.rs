@@ -196,6 +196,9 @@ impl FailingState {
                 let token = format!(r#"{{"token":"{ANONYMOUS_TOKEN}","expires_in":300}}"#);
                 MockResponse::typed(200, "application/json", token)
             }
+            (Some(OutageKind::RepositoriesHang), false) if repository_of(request).is_some() => {
+                silence()
+            }
             (Some(OutageKind::DatabaseFails), false) if repository.is_some() => empty_challenge(),
             (Some(OutageKind::StorageFails), false)
                 if repository.is_some() && self.admits(request) =>

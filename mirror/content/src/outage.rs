@@ -28,9 +28,12 @@ mod runtime_view;
 mod search;
 
 use std::collections::HashSet;
+use std::future::pending;
 use std::sync::Arc;
 
-use darner_mirror_upstream::{PrivateOpening, RegistryReach, Upstream};
+use darner_mirror_upstream::{
+    PrivateOpening, RegistryReach, RegistryRequest, RequestBudget, Upstream, Watched,
+};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository};
 use darner_proto::outage::entries::OutageEntries;
@@ -46,12 +49,12 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::own_request::OwnRequest;
 use crate::resolve::{AnswerBasis, CallAnswer};
 use crate::resolve_call::ResolveCall;
-use crate::{ContentService, Descriptor, ResolveError, ServedFrom};
+use crate::{CallerKind, ContentService, Descriptor, ResolveError, ServedFrom};
 pub use announce::OutageChanges;
 use occasion::{Occasion, OutageClient};
 pub(crate) use received::GivenBlob;
@@ -202,6 +205,10 @@ impl ContentService {
                 && !upstream.is_same_for_all(),
         };
         let (is_head, progress) = (call.caller.is_head, call.progress.clone());
+        let (has_no_account, budget) = (
+            call.kind == CallerKind::Anonymous,
+            call.caller.budget.clone(),
+        );
         let search = OutageSearch::new(self, upstream, repository, call.deadline());
         let found = search.run(target).boxed().shared();
         let in_place_of_overdue = async {
@@ -212,7 +219,18 @@ impl ContentService {
             if !is_silent() {
                 sleep(timeouts::PROBE_AFTER_WAIT).await;
             }
-            let found = found.clone().await.filter(OutageFind::has_content)?;
+            let hangs_at_content = async {
+                sleep_until(began_at + timeouts::PROBE_AFTER_WAIT).await;
+                has_no_account
+                    && progress.get() == OwnRequest::SigningIn
+                    && hangs_anonymously(upstream, repository, target, &budget).await
+            };
+            let hangs_at_content = hangs_at_content.boxed().shared();
+            let found = tokio::select! {
+                biased;
+                found = found.clone() => found.filter(OutageFind::has_content)?,
+                never = hangs_at_content.clone().then(|_| pending()) => never,
+            };
             // A registry that still checks access gets its whole time for that.
             let checks_access = found.opening == PrivateOpening::AfterFailedContent;
             let wait = if is_silent() && !checks_access {
@@ -220,8 +238,12 @@ impl ContentService {
             } else {
                 timeouts::SLOW_REGISTRY
             };
-            sleep_until(began_at + wait).await;
-            (!checks_access || progress.get() == OwnRequest::Sent).then_some(found)
+            tokio::select! {
+                () = sleep_until(began_at + wait) => {}
+                never = hangs_at_content.clone().then(|_| pending()) => never,
+            }
+            (!checks_access || progress.get() == OwnRequest::Sent || hangs_at_content.await)
+                .then_some(found)
         };
         let own = tokio::select! {
             biased;
@@ -301,6 +323,25 @@ impl ContentService {
             .await
             .is_some_and(|found| found.has_content())
     }
+}
+
+/// The look-up for a client without an account may wait for another node or a queue. So this sends the client's request, and
+/// returns whether the registry leaves it without a response.
+async fn hangs_anonymously(
+    upstream: &Upstream,
+    repository: &Repository,
+    target: &ResolveTarget,
+    budget: &RequestBudget,
+) -> bool {
+    let request = RegistryRequest::get(&repository.name, target.into())
+        .head()
+        .anonymous();
+    let ends_at = Instant::now() + timeouts::SLOW_REGISTRY;
+    let mut head = Watched::new(budget, |budget| async move {
+        upstream.within(&budget).forward(request).await
+    });
+    // After one silence, a request by digest is overdue sooner than a refusal may arrive.
+    head.in_time().await.is_none() && timeout_at(ends_at, head.finish()).await.is_err()
 }
 
 /// Whether `own` is a challenge, which would send the client to a token service that this node cannot connect to.
