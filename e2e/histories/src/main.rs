@@ -152,6 +152,10 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             10177,
             "a holder's probe ends before the second request of a pull",
         ),
+        (
+            13008,
+            "a node holds only a deleted image of a repository that turns private",
+        ),
     ]);
 }
 

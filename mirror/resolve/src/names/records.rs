@@ -117,7 +117,7 @@ impl Records {
             {
                 false
             }
-            Some(ResolveTarget::Blob(_)) => self.store.is_protected(repository, None),
+            Some(ResolveTarget::Blob(_)) => self.renews_any_image(repository),
             target => self.store.is_protected(repository, target),
         };
         let (tag, public) = match (limit, upstream.tag_stale()) {
@@ -130,6 +130,18 @@ impl Records {
             tag: (upstream.tag_ttl(), tag),
             public: (PUBLIC_FOR, public),
         }
+    }
+
+    /// A node stops renewing a deleted image. With only such images, it would not notice that their repository turns private.
+    fn renews_any_image(&self, repository: &Repository) -> bool {
+        self.store
+            .manifests_of(repository)
+            .into_iter()
+            .any(|digest| {
+                let manifest = ResolveTarget::Manifest(Reference::Digest(digest));
+                self.store.is_protected(repository, Some(&manifest))
+                    && self.withdrawn_at(repository, Some(&manifest)).is_none()
+            })
     }
 
     /// Answers from the records, if possible.
