@@ -216,7 +216,9 @@ impl OtherNodes {
             ResolveRequest::new(repository, target, ResolveMode::Learn),
         );
         self.shutdown.spawn(async move {
-            nodes.ask_node(&seed, &request, timeouts::HELD_RECORD).await;
+            nodes
+                .ask_node(&seed, &request, timeouts::PEER_MANIFEST)
+                .await;
         });
     }
 

@@ -29,6 +29,8 @@ pub(super) enum RefusedRequest {
     Forbidden,
     /// Some registries respond so for every private repository.
     TokenForbidden,
+    /// A renewal has got 404, so some node holds the name.
+    MissingInRenewal,
     /// This node's request has got another status.
     Other,
 }
@@ -47,8 +49,8 @@ impl OtherNodes {
         let asks_cluster = self.swarm.me().role == Role::Seed || !self.has_seeds(repository);
         if kind == RefusalKind::NotFound {
             // A mirror that has overtaken a slow seed lacks that seed's view, but has probed meanwhile.
-            let is_in_doubt = upstream.status(None).health
-                == RegistryHealth::Down(DownCause::NoRoute)
+            let is_in_doubt = request == RefusedRequest::MissingInRenewal
+                || upstream.status(None).health == RegistryHealth::Down(DownCause::NoRoute)
                 || self.is_held(repository, target, asks_cluster).await;
             return (is_in_doubt && upstream.check_route().await.is_err())
                 .then_some(FailureCause::NO_ROUTE);

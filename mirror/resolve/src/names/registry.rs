@@ -90,6 +90,7 @@ struct RunningCheck {
     repository: Repository,
     target: ResolveTarget,
     requested_ms: u64,
+    is_renewal: bool,
 }
 
 impl RegistryChecks {
@@ -193,10 +194,11 @@ impl RegistryChecks {
             repository: repository.clone(),
             target: target.clone(),
             requested_ms: now_ms(),
+            is_renewal: false,
         }
     }
 
-    /// The digest that a `HEAD` gets for a name. Only a refusal is recorded, and no manifest is read.
+    /// The digest that a renewal's `HEAD` gets for a name. Only a refusal is recorded, and no manifest is read.
     pub(super) async fn head(
         &self,
         repository: &Repository,
@@ -206,7 +208,10 @@ impl RegistryChecks {
         let upstream = self.0.nodes.records.upstream(repository);
         let upstream = upstream.ok_or(FailureCause::NotContacted)?;
         let target = ResolveTarget::Manifest(reference.clone());
-        let check = self.begin(&upstream, repository, &target, budget);
+        let check = RunningCheck {
+            is_renewal: true,
+            ..self.begin(&upstream, repository, &target, budget)
+        };
         let head = || {
             let head = check
                 .upstream
@@ -578,6 +583,9 @@ impl RunningCheck {
             CheckFailure::TokenForbidden => (None, RefusedRequest::TokenForbidden),
             CheckFailure::Refused(Some(it)) if it.status == StatusCode::FORBIDDEN => {
                 (Some(it), RefusedRequest::Forbidden)
+            }
+            CheckFailure::Refused(Some(it)) if it.is_not_found() && self.is_renewal => {
+                (Some(it), RefusedRequest::MissingInRenewal)
             }
             CheckFailure::Refused(response) => (response, RefusedRequest::Other),
         };
