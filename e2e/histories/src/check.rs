@@ -243,19 +243,16 @@ impl<'a> NodeClients<'a> {
             answer.headers.remove(http::header::DATE);
             Ok::<_, String>(answer.describe().replace(&digest.hex(), ""))
         };
-        let (held, unknown) = tokio::join!(refusal(held), refusal(Digest::sha256(b"unknown")));
-        // After a pull has failed, the node asks the registry for one digest, and repeats the refusal for all others in plainer words.
-        let start = |it: &Result<String, String>| it.as_ref().ok()?.get(..3).map(str::to_owned);
-        let is_plain = |it: &Result<String, String>| {
-            it.as_ref()
-                .is_ok_and(|it| it.contains("authentication is required"))
-        };
-        if follows_outage
-            && start(&held) == start(&unknown)
-            && is_plain(&held) != is_plain(&unknown)
-        {
-            return None;
+        // After a pull has failed, the node repeats that refusal for all digests but the one that has failed. So another one fails last.
+        if follows_outage {
+            let other = format!(
+                "{}/manifests/{}",
+                image.repository,
+                Digest::sha256(b"other")
+            );
+            drop(self.client(name, login).request(Method::HEAD, &other).await);
         }
+        let (held, unknown) = tokio::join!(refusal(held), refusal(Digest::sha256(b"unknown")));
         let text = format!(
             "{} refuses {method} of {kind} {login} with {held:?}, but an unknown digest with {unknown:?}",
             self.node

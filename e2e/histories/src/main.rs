@@ -156,6 +156,14 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             13008,
             "a node holds only a deleted image of a repository that turns private",
         ),
+        (
+            14468,
+            "a seed without records renews a tag behind a gateway without a route",
+        ),
+        (
+            14774,
+            "the second seed stalls while the first passes on a tag",
+        ),
     ]);
 }
 
