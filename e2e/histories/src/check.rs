@@ -243,7 +243,8 @@ impl<'a> NodeClients<'a> {
             answer.headers.remove(http::header::DATE);
             Ok::<_, String>(answer.describe().replace(&digest.hex(), ""))
         };
-        // After a pull has failed, the node repeats that refusal for all digests but the one that has failed. So another one fails last.
+        // After a pull has failed, the node repeats that refusal for every digest but the failed one. A third digest fails
+        // first here, so that the node treats the compared two alike.
         if follows_outage {
             let other = format!(
                 "{}/manifests/{}",

@@ -78,6 +78,7 @@ impl OtherNodes {
             && request == RefusedRequest::Other
             && self.was_public(repository, false).await
         {
+            // The caller reads the verdict from the registry's status, and repeats its request after a failure.
             self.health(repository).await;
         }
         let may_be_address = request == RefusedRequest::Forbidden

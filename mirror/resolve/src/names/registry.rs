@@ -267,7 +267,7 @@ impl RunningCheck {
         }
     }
 
-    /// Sends the request, and records a refusal.
+    /// Sends the request, and records a refusal. Around a failure, one that would withdraw a held name must come twice.
     async fn until_certain<'a, T>(
         &self,
         method: CheckMethod,
