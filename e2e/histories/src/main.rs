@@ -164,6 +164,7 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             14774,
             "the second seed stalls while the first passes on a tag",
         ),
+        (17114, "the seeds miss the first refusal of a deleted image"),
     ]);
 }
 

@@ -293,6 +293,11 @@ impl ClusterModel {
         self.withdrawals.iter().any(|known| known.covers(name))
     }
 
+    pub(super) fn is_deleted(&self, image: DrawnImage) -> bool {
+        let deletes = |known: &KnownWithdrawal| matches!(known.withdrawal, Withdrawal::DeleteImage(it) if it == image);
+        self.withdrawals.iter().any(deletes)
+    }
+
     pub(super) fn is_private(&self, repository: DrawnRepository) -> bool {
         let made_private = |known: &KnownWithdrawal| matches!(known.withdrawal, Withdrawal::MakePrivate(it) if it == repository);
         repository.access != Access::Public || self.withdrawals.iter().any(made_private)

@@ -302,7 +302,9 @@ impl HistoryReplay {
         for (repository, max_heads) in limits {
             let mut requests = self.registries.requests_about(*repository);
             requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
-            let (heads, gets): (Vec<_>, Vec<_>) = requests.iter().partition(|it| it.is_head());
+            let (heads, gets): (Vec<_>, Vec<_>) = requests
+                .iter()
+                .partition(|it| it.is_head() || self.names_deleted_image(&it.path));
             let mut add = |text| violations.push(Violation::in_repository(*repository, text));
             for get in gets {
                 add(format!("a renewal has sent GET {}", get.path));
@@ -328,6 +330,13 @@ impl HistoryReplay {
             violations.push(Violation::of_cluster(text));
         }
         violations
+    }
+
+    /// An owner confirms a deletion with a `GET`, which reads nothing. One that was away for the first refusal does so in a later round.
+    fn names_deleted_image(&self, path: &str) -> bool {
+        self.images.iter().any(|(image, pushed)| {
+            self.model.is_deleted(*image) && path.ends_with(&pushed.digest.to_string())
+        })
     }
 
     /// Each "yes" must hold, and no promised name may have a "no".
