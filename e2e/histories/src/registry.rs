@@ -101,10 +101,11 @@ impl Registries {
             .count()
     }
 
-    pub(super) fn forget_requests(&self) {
-        for state in &mut *self.states.lock() {
-            state.requests.clear();
-        }
+    /// Returns how many there were.
+    pub(super) fn forget_requests(&self) -> usize {
+        let mut states = self.states.lock();
+        let forget = |state: &mut FailingState| std::mem::take(&mut state.requests).len();
+        states.iter_mut().map(forget).sum()
     }
 
     /// A request that already hangs is never answered.

@@ -290,9 +290,14 @@ impl HistoryReplay {
         limits: &BTreeMap<DrawnRepository, usize>,
     ) -> Vec<Violation> {
         self.settle();
-        // A request that is still running at the jump would time out, which causes a probe.
-        self.nodes.simulation.pass(Duration::from_millis(100));
+        // A request that is still running at the jump would time out, which causes a probe. So the registries must be idle first.
         self.registries.forget_requests();
+        for _ in 0..10 {
+            self.nodes.simulation.pass(Duration::from_millis(100));
+            if self.registries.forget_requests() == 0 {
+                break;
+            }
+        }
         self.nodes.simulation.jump(time);
         self.nodes.simulation.pass(CAUGHT_UP_WITHIN);
         if self.model.outage.is_some() || !self.model.disturbed.is_empty() {
