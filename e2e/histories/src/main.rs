@@ -165,6 +165,10 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             "the second seed stalls while the first passes on a tag",
         ),
         (17114, "the seeds miss the first refusal of a deleted image"),
+        (
+            19893,
+            "a failing registry refuses an owner that has no record",
+        ),
     ]);
 }
 

@@ -45,8 +45,7 @@ impl OtherNodes {
         request: RefusedRequest,
     ) -> Option<FailureCause> {
         let upstream = self.records.upstream(repository)?;
-        // A seed has looked at the rest of the cluster.
-        let asks_cluster = self.swarm.me().role == Role::Seed || !self.has_seeds(repository);
+        let asks_cluster = self.asks_cluster(repository);
         if kind == RefusalKind::NotFound {
             // A mirror that has overtaken a slow seed lacks that seed's view, but has probed meanwhile.
             let is_in_doubt = request == RefusedRequest::MissingInRenewal
@@ -76,7 +75,7 @@ impl OtherNodes {
         }
         if kind == RefusalKind::Repository
             && request == RefusedRequest::Other
-            && self.was_public(repository, false).await
+            && self.was_public(repository, asks_cluster).await
         {
             // The caller reads the verdict from the registry's status, and repeats its request after a failure.
             self.health(repository).await;
@@ -84,6 +83,26 @@ impl OtherNodes {
         let may_be_address = request == RefusedRequest::Forbidden
             || request == RefusedRequest::TokenForbidden && self.was_public(repository, true).await;
         (may_be_address && upstream.refuses_node().await).then_some(FailureCause::RefusesNode)
+    }
+
+    /// Whether this refusal would withdraw a record of this node. An owner's also outranks those of the other nodes.
+    pub(super) async fn would_withdraw(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        kind: RefusalKind,
+    ) -> bool {
+        let asks_cluster = self.asks_cluster(repository);
+        self.records.has_record(repository, target)
+            || match kind {
+                RefusalKind::Repository => self.was_public(repository, asks_cluster).await,
+                _ => self.is_held(repository, target, asks_cluster).await,
+            }
+    }
+
+    /// For a mirror, a seed has looked at the rest of the cluster.
+    fn asks_cluster(&self, repository: &Repository) -> bool {
+        self.swarm.me().role == Role::Seed || !self.has_seeds(repository)
     }
 
     /// Whether this node or another may have a record of `target` that a 404 would withdraw.

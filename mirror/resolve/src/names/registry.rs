@@ -281,7 +281,9 @@ impl RunningCheck {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => self.refusal_of(failure, method).await?,
             };
-            if is_repeat || !(was_failing || is_failing()) || !self.would_withdraw(refusal.kind) {
+            let (nodes, is_near_failure) = (&self.shared.nodes, was_failing || is_failing());
+            let would_withdraw = nodes.would_withdraw(&self.repository, &self.target, refusal.kind);
+            if is_repeat || !is_near_failure || !Box::pin(would_withdraw).await {
                 self.record_refusal(refusal.kind, method).await;
                 return Err(LookupAnswer::Refused(refusal));
             }
@@ -605,12 +607,6 @@ impl RunningCheck {
             return Err(cause.into());
         }
         Ok(LookupRefusal { kind, response })
-    }
-
-    fn would_withdraw(&self, kind: RefusalKind) -> bool {
-        let (records, repository) = (self.records(), &self.repository);
-        records.has_record(repository, &self.target)
-            || kind == RefusalKind::Repository && records.store.public_since(repository).is_some()
     }
 
     async fn record_refusal(&self, kind: RefusalKind, method: CheckMethod) {
