@@ -169,6 +169,7 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             19893,
             "a failing registry refuses an owner that has no record",
         ),
+        (21172, "an emptied seed learns a tag that has moved on"),
     ]);
 }
 

@@ -65,6 +65,9 @@ pub(super) struct ClusterModel {
     through_seeds: BTreeSet<DrawnName>,
     /// The tags of which the seeds may have an earlier record, or none: they have missed a pull, or lost a store.
     unknown_to_seeds: BTreeSet<DrawnTag>,
+    /// The tags that had moved on when a seed lost its store. The registry cannot confirm their holders' records, so the seed's
+    /// new record outranks no node's own.
+    unconfirmed_at_seeds: BTreeSet<DrawnTag>,
     /// When the first outage began. No history has a registry return for longer than a minute.
     failing_since: Option<Duration>,
     withdrawals: Vec<KnownWithdrawal>,
@@ -113,6 +116,7 @@ impl ClusterModel {
             before_install: BTreeSet::new(),
             through_seeds: BTreeSet::new(),
             unknown_to_seeds: BTreeSet::new(),
+            unconfirmed_at_seeds: BTreeSet::new(),
             failing_since: None,
             withdrawals: Vec::new(),
             taken_for_withdrawn: BTreeSet::new(),
@@ -140,6 +144,12 @@ impl ClusterModel {
                 keeps_store: false, ..
             } => {
                 self.through_seeds.clear();
+                let moved = self
+                    .pushed
+                    .values()
+                    .filter(|it| self.last_named(it.tag) != Some(**it));
+                let moved = Vec::from_iter(moved.map(|it| it.tag));
+                self.unconfirmed_at_seeds.extend(moved);
                 if self.failing_since.is_some() {
                     self.unknown_to_seeds.extend(self.named.keys());
                 }
@@ -222,6 +232,7 @@ impl ClusterModel {
     fn name(&mut self, image: DrawnImage) {
         self.first_named_at.entry(image).or_insert(self.time);
         self.last_named_at.insert(image, self.time);
+        self.unconfirmed_at_seeds.remove(&image.tag);
         let named = self.named.entry(image.tag).or_default();
         if !named.contains(&image) {
             named.push(image);
@@ -512,8 +523,13 @@ impl ClusterModel {
         }
         if is_held(name) {
             let mut allowed = any;
+            let is_unconfirmed = repository.access == Access::Public
+                && self.unconfirmed_at_seeds.contains(&name.image.tag);
             allowed.retain(|it| {
-                *it == name.image || is_unknown_to_seeds || self.may_pass_for(*it, name.image)
+                *it == name.image
+                    || is_unknown_to_seeds
+                    || self.may_pass_for(*it, name.image)
+                    || is_unconfirmed && self.holders(it.by_tag()).contains(&node)
             });
             return Some(Expectation::Served(allowed));
         }
