@@ -51,7 +51,7 @@ const DEFAULT_RUNS: u64 = 24;
 /// A long run has one seed with a Harbor for every eight other seeds.
 const MIN_HARBOR_RUNS: u64 = 12;
 /// Each has found a fault, and is part of every run.
-const TELLING_SEEDS: [u64; 9] = [206, 226, 246, 317, 365, 547, 588, 600, 676];
+const TELLING_SEEDS: [u64; 10] = [120, 206, 226, 246, 317, 365, 547, 588, 600, 676];
 /// Each seed belongs to one of these, by its remainder.
 const SHAPES: [NodesShape; 3] = [
     NodesShape::Lone,

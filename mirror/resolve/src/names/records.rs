@@ -509,6 +509,14 @@ impl Records {
         }
     }
 
+    pub(super) fn forget_tag(&self, repository: &Repository, tag: &Tag) {
+        let forgotten = RecordsToRemove {
+            tags: vec![(repository.clone(), tag.clone())],
+            ..RecordsToRemove::default()
+        };
+        log_failure(repository, self.store.forget(&forgotten));
+    }
+
     /// Records that the tag has once resolved to another image than it does now.
     pub(super) fn keep_earlier_tag(&self, repository: &Repository, tag: &Tag, record: TagRecord) {
         self.keep_tag(repository, tag, record.digest, record.checked_ms);

@@ -144,10 +144,20 @@ impl Records {
         digest: &Digest,
         at_ms: u64,
     ) {
-        let store = &self.store;
+        let (store, was_deleted) = (&self.store, self.is_deleted(repository, target));
         store.reinstate(repository, None, at_ms);
         store.reinstate(repository, Some(target), at_ms);
         store.reinstate(repository, Some(&target.by_digest(*digest)), at_ms);
+        // A deleted tag has returned with another image. The deleted one must not stand in for that in an outage.
+        if let ResolveTarget::Manifest(Reference::Tag(tag)) = target
+            && was_deleted
+            && !self.is_deleted(repository, target)
+            && store
+                .tag(repository, tag)
+                .is_some_and(|it| it.digest != *digest)
+        {
+            self.forget_tag(repository, tag);
+        }
     }
 
     /// Whether upstream has withdrawn `target`, or the content that it stands for. `checked_ms` is the time of an

@@ -102,6 +102,8 @@ pub(super) struct PullJudge {
     public: HashMap<(String, Digest), usize>,
     /// The layers of each repository that a node has read.
     read_layers: HashSet<(String, Digest)>,
+    /// The images that a client has got whole.
+    pulled: HashSet<Digest>,
 
     /// The node, repository and name of each public image that was pulled since the registry's content last changed.
     held: Vec<(String, String, Wanted)>,
@@ -306,6 +308,11 @@ impl PullJudge {
             let key = (pull.repository.to_owned(), digest);
             self.public.insert(key, pull.log.len());
         }
+        let is_served = |one: &ComparedStep| one.step.digest().is_some();
+        if pull.is_ordinary && pull.steps.iter().all(is_served) {
+            self.pulled
+                .extend(pull.steps.first().and_then(|one| one.step.digest()));
+        }
         Judgement {
             violations,
             exceptions,
@@ -345,11 +352,17 @@ impl PullJudge {
                 let is_down = matches!(given, HostAnswer::Outage(_));
                 let is_outage = is_down
                     || pull.may_back_off(pull.requester())
-                    || pull.has_credential_failed(step);
+                    || pull.has_credential_failed(step)
+                    // While the registry is down, a refused login counts as a failure.
+                    || pull.requester() == Requester::Invalid && is_registry_down(&compared.anonymous);
                 match (&request.wanted, verdict) {
                     (Wanted::Tag(_), verdict) if is_outage => {
                         let current = verdict.ok().map(|(digest, _)| digest);
-                        check_tag_in_outage(pull, step, *digest, current)?;
+                        // While the registry is down, an image that no node holds does not outdate an earlier one.
+                        let is_passed_over = |newer| {
+                            is_registry_down(&compared.anonymous) && !self.pulled.contains(&newer)
+                        };
+                        check_tag_in_outage(pull, step, (*digest, current), is_passed_over)?;
                         let was_shown = pull
                             .given(step, OUTAGE_GRANT_LIFETIME)
                             .any(|entry| entry.digest == Some(*digest) && !entry.is_public);
@@ -554,6 +567,11 @@ fn has_other_view(pull: &ComparedPull<'_>) -> bool {
         .any(|(_, entry)| entry.sender == pull.node && entry.digest.is_some() && !entry.is_public)
 }
 
+/// A rate limit is a failure, but does not count as down.
+fn is_registry_down(reply: &HostReply) -> bool {
+    matches!(reply.answer, HostAnswer::Outage(_)) && !reply.statuses.contains(&429)
+}
+
 fn short(answer: &HostAnswer) -> String {
     match answer {
         HostAnswer::Content(_) | HostAnswer::WrongBytes => "200".to_owned(),
@@ -566,8 +584,8 @@ fn short(answer: &HostAnswer) -> String {
 fn check_tag_in_outage(
     pull: &ComparedPull<'_>,
     step: &RuntimeStep,
-    digest: Digest,
-    current: Option<Digest>,
+    (digest, current): (Digest, Option<Digest>),
+    is_passed_over: impl Fn(Digest) -> bool,
 ) -> Result<(), String> {
     let fail = |what: &str| Err(format!("a tag is served in an outage {what}"));
     let verdicts = || pull.verdicts(&step.request);
@@ -608,7 +626,9 @@ fn check_tag_in_outage(
         at > known_at
             && entry.time <= step.replied_at
             && concerns_client
-            && entry.digest != Some(digest)
+            && entry
+                .digest
+                .is_none_or(|named| named != digest && !is_passed_over(named))
     });
     if is_outdated {
         return fail("although the registry has since named another digest or refused it");
