@@ -85,7 +85,7 @@ impl OtherNodes {
         (may_be_address && upstream.refuses_node().await).then_some(FailureCause::RefusesNode)
     }
 
-    /// Whether this refusal would withdraw a record of this node. An owner's also outranks those of the other nodes.
+    /// Whether this refusal would withdraw a record. An owner's refusal outranks the records of other nodes, so those count too.
     pub(super) async fn would_withdraw(
         &self,
         repository: &Repository,
@@ -100,7 +100,7 @@ impl OtherNodes {
             }
     }
 
-    /// For a mirror, a seed has looked at the rest of the cluster.
+    /// Whether this node searches for the records of other nodes. A mirror leaves that to the seeds, if there are any.
     fn asks_cluster(&self, repository: &Repository) -> bool {
         self.swarm.me().role == Role::Seed || !self.has_seeds(repository)
     }
