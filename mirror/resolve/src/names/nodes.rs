@@ -202,7 +202,7 @@ impl OtherNodes {
         }
     }
 
-    /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
+    /// Asks the next seed to copy the name's record or withdrawal, so that it stays known if this seed fails.
     pub(super) fn replicate_to_next_seed(&self, repository: &Repository, target: &ResolveTarget) {
         let swarm = &self.swarm;
         if swarm.me().role != Role::Seed {

@@ -387,7 +387,12 @@ impl Resolver {
             let (at_ms, head) = (now_ms(), self.registry.head(repository, reference, &budget));
             let named = match timeout_at(budget.deadline(), Box::pin(head)).await {
                 Ok(Ok(digest)) => Ok(digest),
-                Ok(Err(LookupAnswer::Refused(_))) => Err(RenewalFailure::Refused),
+                Ok(Err(LookupAnswer::Refused(_))) => {
+                    // The next seed may have missed the first report, and its record would never expire.
+                    let target = ResolveTarget::Manifest(reference.clone());
+                    self.nodes.replicate_to_next_seed(repository, &target);
+                    Err(RenewalFailure::Refused)
+                }
                 Ok(Err(other)) => return Err(failure_of(&other)),
                 Err(_) => return Err(RenewalFailure::Failed(FailureCause::TimedOut)),
             };
