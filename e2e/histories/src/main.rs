@@ -170,6 +170,18 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             "a failing registry refuses an owner that has no record",
         ),
         (21172, "an emptied seed learns a tag that has moved on"),
+        (
+            22503,
+            "the only holder stalls during a download at a hanging registry",
+        ),
+        (
+            22990,
+            "the second seed misses that a repository has turned private",
+        ),
+        (
+            23328,
+            "the only holder of a private layer announces it late",
+        ),
     ]);
 }
 

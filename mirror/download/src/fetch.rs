@@ -65,9 +65,18 @@ async fn follow(
     priority: Priority,
     hashes: WantedHashes,
 ) -> Result<(), PeerError> {
-    let frames = client(context, parent)
-        .availability(origins, priority, hashes)
-        .await?;
+    // A scheduler gives up a parent whose stream fails, and in an outage no other source would take its place.
+    let mut repositories = origins.iter().filter_map(ContentOrigin::repository);
+    let is_outage = repositories.any(|it| {
+        let upstream = context.upstreams.get(&it.registry);
+        upstream.is_some_and(|it| it.status(None).is_failing)
+    });
+    let patient = is_outage.then(|| context.peers.clone().in_outage());
+    let client = ParentClient {
+        peers: patient.as_ref().unwrap_or(&context.peers),
+        ..client(context, parent)
+    };
+    let frames = client.availability(origins, priority, hashes).await?;
     // The first frame may take a second, and the parent can already be told which pieces to fetch first.
     let answered = DownloadEvent::Offered {
         parent: parent.id.clone(),

@@ -61,6 +61,8 @@ pub struct Peers {
     me: HeaderValue,
     /// Whether this client is for a download into a window.
     is_window: bool,
+    /// The least grace of its requests.
+    grace: Duration,
     /// Set if this client is for one private blob.
     private: Option<PrivateBlob>,
     sessions: PeerSessions,
@@ -157,6 +159,7 @@ impl Peers {
             scheme: identity.scheme(),
             me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
             is_window: false,
+            grace: Duration::ZERO,
             private: None,
             sessions: PeerSessions::default(),
         })
@@ -166,6 +169,14 @@ impl Peers {
     pub fn for_window(self) -> Self {
         Self {
             is_window: true,
+            ..self
+        }
+    }
+
+    /// A client for content whose registry fails, so that only a peer can help.
+    pub fn in_outage(self) -> Self {
+        Self {
+            grace: timeouts::LAST_SOURCE,
             ..self
         }
     }
@@ -349,7 +360,7 @@ impl Peers {
             };
             let sent = self
                 .reachability
-                .guard(host, peer_request.grace, sending)
+                .guard(host, peer_request.grace.max(self.grace), sending)
                 .await;
             let response = sent.inspect_err(|_| span.fail("Unreachable"))?;
             span.status(response.status());

@@ -413,6 +413,7 @@ impl<'a> OutageSearch<'a> {
     }
 
     /// The holder may have offered the blob only for this request. Without a holder, the scheduler would send this node upstream.
+    /// A holder that lacks CPU time announces as late as it answers.
     async fn until_announced(&self, key: &SwarmKey) {
         let swarm = &self.service.0.public.parts().swarm;
         let announced = async {
@@ -424,7 +425,7 @@ impl<'a> OutageSearch<'a> {
                 sleep(ANNOUNCEMENT_CHECK_INTERVAL).await;
             }
         };
-        let _ = timeout(timeouts::HOLDER_QUERY, announced).await;
+        let _ = timeout(timeouts::PEER_MANIFEST, announced).await;
     }
 
     /// The answers of this node, of `holders`, and of the nodes that object to the name. If no node holds it, none is asked.
