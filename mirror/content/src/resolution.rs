@@ -269,7 +269,10 @@ impl<'a> Resolution<'a> {
             }
             OwnReply::Answer(OwnAnswer::Refused(refusal)) => self.refused(refusal).await,
             // The registry has answered without credentials, so the content is public.
-            OwnReply::Answer(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) if is_runtime => {
+            OwnReply::Answer(OwnAnswer::Granted(granted)) if is_runtime => {
+                self.granted_to_all(&granted).await
+            }
+            OwnReply::Answer(OwnAnswer::Undescribed) if is_runtime => {
                 self.without_credentials(None).await
             }
             OwnReply::Answer(OwnAnswer::Granted(granted)) => self.granted(granted).await,
@@ -309,8 +312,7 @@ impl<'a> Resolution<'a> {
         if (self.shared.initialized() || facts.resolves_name && may_be_public)
             && let LookupAnswer::Found(found) = &self.shared(LookupPurpose::BesideOwn).await.answer
         {
-            let signed = manifest_digest(found.digest, &found.media_type, &found.content);
-            if [found.digest, signed].contains(&granted.known.digest) {
+            if is_same_image(found, &granted) {
                 let confirmed = PublicContent {
                     stale: false,
                     ..found.clone()
@@ -320,6 +322,18 @@ impl<'a> Resolution<'a> {
             granted.hides_public = !found.stale && !facts.is_same_for_all;
         }
         (Resolved::Private(granted), ResolutionReason::GrantedPrivate)
+    }
+
+    /// The look-up may have met a rate limit that the client's request has not. Its stale answer is then known to be old.
+    async fn granted_to_all(&self, granted: &GrantedContent) -> Decision {
+        match self.without_credentials(None).await {
+            (Resolved::Public(found), _) if found.stale && !is_same_image(&found, granted) => {
+                let cause = found.outage.unwrap_or(FailureCause::Other);
+                let reason = ResolutionReason::NotHeld(cause.outage());
+                (self.unanswered(cause), reason)
+            }
+            decision => decision,
+        }
     }
 
     /// The refusal may be for anonymous clients too. The look-up then keeps the public record from being served.
@@ -624,6 +638,11 @@ impl<'a> Resolution<'a> {
             .private_digest
             .is_some_and(|private| private != public.digest)
     }
+}
+
+fn is_same_image(found: &PublicContent, granted: &GrantedContent) -> bool {
+    let signed = manifest_digest(found.digest, &found.media_type, &found.content);
+    [found.digest, signed].contains(&granted.known.digest)
 }
 
 #[cfg(test)]

@@ -511,3 +511,24 @@ fn an_anonymous_refusal_of_the_content_contradicts_a_record() {
     assert!(!contradicts(ClientView::BeforeChallenge, 401));
     assert!(!contradicts(ClientView::Credentials, 412));
 }
+
+#[test]
+fn a_runtime_gets_no_stale_image_after_its_own_request_has_named_another() {
+    let seen_with = |record| {
+        let world = World {
+            anonymous: Answer::Outage(FailureCause::RateLimited),
+            own: Answer::Digest(1),
+            record: Some(record),
+            grant: None,
+            token_service_works: true,
+            failed_login: None,
+        };
+        let facts = ResolutionFacts {
+            has_public_record: true,
+            ..of_tag(ClientView::BeforeChallenge)
+        };
+        seen(&world.resolve(facts).0)
+    };
+    assert_eq!(seen_with(0), None);
+    assert_eq!(seen_with(1), Some(Answer::Digest(1)));
+}
