@@ -117,10 +117,33 @@ impl OtherNodes {
                     .await;
             });
         }
+        if !self.has_seeds(repository) && matches!(target, ResolveTarget::Manifest(_)) {
+            let (nodes, request) = (self.clone(), request.clone());
+            self.shutdown
+                .spawn(async move { nodes.have_former_owners_recheck(&request).await });
+        }
         let asked = earlier
             .iter()
             .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD));
         join_all(asked).await;
+    }
+
+    /// A mirror keeps the records that it has got as an owner, and renews none of them. So the nodes that still serve a withdrawn
+    /// name are told too, and each of them tells further ones.
+    async fn have_former_owners_recheck(&self, recheck: &ResolveRequest) {
+        let (repository, target) = (&recheck.repository, &recheck.target);
+        let (of_target, of_records) = self.find_holders(repository, target).await;
+        let mut hosts = owners::holders(of_target, of_records, &self.swarm.me().id);
+        let owners = self.other_owners(repository);
+        hosts.retain(|host| owners.iter().all(|it| it.id != host.id));
+        let held = ResolveRequest::new(repository, target, ResolveMode::Held);
+        let tell = async |host: &Host| {
+            let asked = timeout(timeouts::PEER_MANIFEST, self.peers.resolve(host, &held));
+            if let Ok(Ok((ResolveReply::Found(_), _))) = asked.await {
+                self.exchange(host, recheck, timeouts::OWNER_ANSWER).await;
+            }
+        };
+        join_all(hosts.iter().map(tell)).await;
     }
 
     /// The repository's owners, except this node.
