@@ -23,6 +23,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, HeldDigest, LookupFailure, ResolveTarget};
+use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use futures_util::future::BoxFuture;
@@ -419,7 +420,13 @@ impl RunningCheck {
             async move { check.get(&Reference::Digest(digest)).await }
         };
         let key = (self.repository.clone(), digest);
-        self.shared.reads.join_any(key, &budget, read).await
+        // An older read may wait on a connection that an outage has left behind.
+        let now = Instant::now();
+        let since = now.checked_sub(timeouts::SILENT_READER).unwrap_or(now);
+        let reads = &self.shared.reads;
+        reads
+            .join((key, since), Duration::ZERO, &budget, read)
+            .await
     }
 
     async fn get_for_client(&self, reference: &Reference) -> CheckResult {
