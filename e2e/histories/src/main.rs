@@ -182,6 +182,14 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             23328,
             "the only holder of a private layer announces it late",
         ),
+        (
+            24583,
+            "a read of a manifest still hangs when the registry fails at once",
+        ),
+        (
+            24775,
+            "a former owner misses that a repository has turned private",
+        ),
     ]);
 }
 

@@ -72,7 +72,8 @@ pub(super) struct ClusterModel {
     failing_since: Option<Duration>,
     withdrawals: Vec<KnownWithdrawal>,
     /// A node needs two repositories to see that a registry refuses everyone. A jump of the clock or an expired certificate cuts
-    /// its connections, so the node then renews its names with only its own knowledge.
+    /// its connections, so the node then renews its names with only its own knowledge. Likewise, a node needs one manifest to see
+    /// that Harbor has lost its database.
     taken_for_withdrawn: BTreeSet<DrawnRepository>,
     /// The pulls of rollouts, whether or not they have ended.
     begun_pulls: Vec<(DrawnNode, DrawnName)>,
@@ -201,9 +202,22 @@ impl ClusterModel {
             | AgingEvent::CheckAlone(_)
             | AgingEvent::ReplaceSeed { .. }
             | AgingEvent::StoreOverflows(_)
-            | AgingEvent::Forecast(_)
-            | AgingEvent::Check(_) => {}
+            | AgingEvent::Forecast(_) => {}
+            AgingEvent::Check(_) => self.ask_without_known_manifest(),
         }
+    }
+
+    /// While every holder of a registry's images is cut off, no probe knows a manifest, and each finds the registry healthy.
+    /// Harbor's empty challenge is then a deletion.
+    fn ask_without_known_manifest(&mut self) {
+        let pulled = self.pulls.iter().map(|(_, name)| name.repository());
+        let deleted = Vec::from_iter(pulled.filter(|it| {
+            self.failure(*it) == Some(OutageKind::DatabaseFails)
+                && it.access == Access::Public
+                && !self.disturbed.is_empty()
+                && self.known_projects(it.registry, true) == 0
+        }));
+        self.taken_for_withdrawn.extend(deleted);
     }
 
     pub(super) fn has_failed(&self) -> bool {
