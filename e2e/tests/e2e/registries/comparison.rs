@@ -15,7 +15,10 @@
 //! | after a start, a push or a new refusal, the node and the owner learn the challenge and the anonymous answer | ten, for one pull |
 //! | a plain `GET` of a refused tag, since the anonymous answer must come before the challenge | four |
 //! | a refused name with `public_registry`, or in a repository that has had public images | three anonymous ones, and their tokens |
-//! | a 403, or Harbor's empty challenge for an unknown project | the same, for a probe |
+//! | a 403, a refused login, or Harbor's empty challenge for an unknown project | the same, for a probe |
+//! | each 403 for a node's anonymous request | one for `/v2/` |
+//! | each empty challenge for such a request | eight for a probe |
+//! | a node is refused a repository that was public | eight for its probe, for one pull |
 //!
 //! When a runtime repeats a request after a 401, the mirror asks the registry each time. An answer from a node's memory
 //! is excused only for the lifetime of that memory.
@@ -51,7 +54,7 @@ const DEFAULT_RUNS: u64 = 24;
 /// A long run has one seed with a Harbor for every eight other seeds.
 const MIN_HARBOR_RUNS: u64 = 12;
 /// Each has found a fault, and is part of every run.
-const TELLING_SEEDS: [u64; 10] = [120, 206, 226, 246, 317, 365, 547, 588, 600, 676];
+const TELLING_SEEDS: [u64; 11] = [24, 120, 206, 226, 246, 317, 365, 547, 588, 600, 676];
 /// Each seed belongs to one of these, by its remainder.
 const SHAPES: [NodesShape; 3] = [
     NodesShape::Lone,

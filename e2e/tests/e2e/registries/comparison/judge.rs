@@ -43,6 +43,9 @@ pub(super) const DELIVERY: Duration = Duration::from_secs(10);
 /// What a node and the repository's owner may spend to learn its challenge and the anonymous answer, after a start or a change.
 const LEARNING_REQUESTS: usize = 10;
 
+/// `/v2/` and a token, and then three manifests with a token each.
+const PROBE_REQUESTS: usize = 8;
+
 /// What nodes may ask anonymously about a refused name that could be public: three requests, each with a new token. A refused
 /// token would be refused again after the repository has turned public.
 const ANONYMOUS_CHECKS: usize = 6;
@@ -104,7 +107,8 @@ pub(super) struct PullJudge {
     read_layers: HashSet<(String, Digest)>,
     /// The images that a client has got whole.
     pulled: HashSet<Digest>,
-
+    /// The positions in the log of requests for other repositories than their pull's. They are a probe's, which withdraws nothing.
+    probes: HashSet<usize>,
     /// The node, repository and name of each public image that was pulled since the registry's content last changed.
     held: Vec<(String, String, Wanted)>,
 }
@@ -299,11 +303,19 @@ impl PullJudge {
             }
             if is_above_rule(counted) {
                 exceptions.insert(RuleException::Learning);
+                if !pull.is_repeated {
+                    let probes = usize::from(was_public) * probing_nodes(pull);
+                    let pings = requests_after_refusals(pull);
+                    counted = counted.saturating_sub(pings.max(probes * PROBE_REQUESTS));
+                }
                 violations.extend(check_cost(pull, counted, !pull.is_repeated));
             }
         } else {
             exceptions.insert(RuleException::UncountedRequests);
         }
+        let window = pull.log.iter().enumerate().skip(pull.start);
+        let probes = window.filter(|(_, entry)| entry.repository != pull.repository);
+        self.probes.extend(probes.map(|(at, _)| at));
         for digest in pull.state.public_digests(pull.repository) {
             let key = (pull.repository.to_owned(), digest);
             self.public.insert(key, pull.log.len());
@@ -360,7 +372,7 @@ impl PullJudge {
                         let current = verdict.ok().map(|(digest, _)| digest);
                         // While the registry is down, an image that no node holds does not outdate an earlier one.
                         let is_passed_over = |newer| {
-                            is_registry_down(&compared.anonymous) && !self.pulled.contains(&newer)
+                            is_registry_down(&compared.anonymous) && !self.is_held_for(pull, newer)
                         };
                         check_tag_in_outage(pull, step, (*digest, current), is_passed_over)?;
                         let was_shown = pull
@@ -422,6 +434,18 @@ impl PullJudge {
                 ))
             }
         }
+    }
+
+    /// Under a quota for anonymous clients, only an account can read a new image. Nodes then hold it as a private one.
+    fn is_held_for(&self, pull: &ComparedPull<'_>, image: Digest) -> bool {
+        let is_read_anonymously = |entry: &RegistryLogEntry| {
+            is_of_node(entry)
+                && entry.is_manifest_get()
+                && entry.digest == Some(image)
+                && entry.requester.is_anonymous()
+        };
+        self.pulled.contains(&image)
+            && (!pull.requester().is_anonymous() || pull.log.iter().any(is_read_anonymously))
     }
 
     /// A `GET` of a tag counts as a `HEAD` of it and a `GET` by digest, which is what containerd sends.
@@ -499,6 +523,7 @@ impl PullJudge {
                 at >= *since
                     && is_earlier
                     && is_like_get
+                    && !self.probes.contains(&at)
                     && entry.sender == pull.node
                     && entry.digest.is_none()
             })
@@ -639,7 +664,12 @@ fn check_tag_in_outage(
         .collect();
     let mut private = last_of_accounts.values().filter(|entry| !entry.is_public);
     let has_other_view = private.any(|entry| entry.digest.is_some_and(|shown| shown != digest));
-    if known.is_public && !pull.requester().is_anonymous() && has_other_view {
+    // An account's private image may be from a time when the whole repository was private.
+    let sees_public_image = current.is_some_and(|it| {
+        pull.state
+            .is_public(pull.repository, &step.request.wanted, it)
+    });
+    if known.is_public && !pull.requester().is_anonymous() && has_other_view && !sees_public_image {
         return fail("with the anonymous view, although it has shown credentials another digest");
     }
     Ok(())
@@ -655,6 +685,43 @@ fn is_comparable(pull: &ComparedPull<'_>) -> bool {
     pull.is_ordinary
         && pull.steps.iter().all(is_regular)
         && !requests.any(RegistryLogEntry::is_outage)
+}
+
+/// A node's request for `/v2/`.
+fn is_ping(entry: &RegistryLogEntry) -> bool {
+    is_of_node(entry) && entry.request.is_none() && !entry.is_for_token
+}
+
+/// A 403 may be a firewall's, so each one allows its node a ping. Harbor's empty challenge for an unknown project may be a lost
+/// database, and allows a whole probe.
+fn requests_after_refusals(pull: &ComparedPull<'_>) -> usize {
+    let is_known = pull.state.repositories.contains_key(pull.repository);
+    let (status, requests) = if is_known {
+        (403, 1)
+    } else {
+        (401, PROBE_REQUESTS)
+    };
+    let window = || pull.window().iter();
+    let is_refusal = |entry: &&RegistryLogEntry| {
+        is_of_node(entry) && entry.requester.is_anonymous() && entry.status == Some(status)
+    };
+    let pings = window().filter(|entry| is_ping(entry)).count();
+    requests * pings.min(window().filter(is_refusal).count())
+}
+
+/// The nodes that probe the registry, because it has refused them a repository that was public.
+fn probing_nodes(pull: &ComparedPull<'_>) -> usize {
+    let is_refused = |node: &str| {
+        pull.window().iter().any(|entry| {
+            entry.sender == node
+                && entry.repository == pull.repository
+                && entry.requester.is_anonymous()
+                && matches!(entry.status, Some(401 | 403))
+        })
+    };
+    let pings = pull.window().iter().filter(|entry| is_ping(entry));
+    let nodes = BTreeSet::from_iter(pings.map(|entry| &entry.sender));
+    nodes.into_iter().filter(|node| is_refused(node)).count()
 }
 
 /// The requests of a refused pull that the rule about answers needs.
@@ -673,13 +740,12 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
         |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
     let checks = pull.window().iter().filter(is_anonymous_check).count();
     // A node that cannot find out in time whether the cluster holds the name asks `/v2/` whether the 404 is a gateway's.
-    let is_ping = |entry: &RegistryLogEntry| {
-        is_of_node(entry) && entry.request.is_none() && !entry.is_for_token
-    };
     let has_checked_route =
         last.step.reply.answer == HostAnswer::Refusal(404) && pull.window().iter().any(is_ping);
     // A 403 may be a firewall's, and Harbor's empty challenge may be a lost database. So a node probes the registry after both.
+    // A login may be refused because the registry is down, and a public image is then served.
     let is_probed = last.step.reply.answer == HostAnswer::Refusal(403)
+        || pull.requester() == Requester::Invalid
         || !pull.state.repositories.contains_key(pull.repository);
     let allowed = match last.step.request.wanted {
         _ if !was_public && !pull.public_registry && !is_probed => usize::from(has_checked_route),
@@ -688,7 +754,10 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
     };
     vec![
         (RuleException::RepeatsAfter401, repeats),
-        (RuleException::AnonymousChecks, checks.min(allowed)),
+        (
+            RuleException::AnonymousChecks,
+            checks.min(allowed + requests_after_refusals(pull)),
+        ),
     ]
 }
 
