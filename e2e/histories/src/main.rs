@@ -190,6 +190,10 @@ fn further_seeds_that_have_found_a_fault_keep_the_promises() {
             24775,
             "a former owner misses that a repository has turned private",
         ),
+        (
+            27029,
+            "a node is asked while it records that a tag has moved",
+        ),
     ]);
 }
 

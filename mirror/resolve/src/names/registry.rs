@@ -376,17 +376,18 @@ impl RunningCheck {
         {
             return Some(self.fresh(&found));
         }
-        if records
-            .store
-            .tag(repository, tag)
-            .is_none_or(|known| known.digest != named)
+        let known = records.store.tag(repository, tag);
+        if known.is_some_and(|known| known.digest == named)
+            && records
+                .withdrawn_at(repository, Some(&self.target))
+                .is_none()
         {
-            // Other nodes hear of it as a withdrawal that names the digest.
+            records.keep_tag(repository, tag, named, self.requested_ms);
+        } else {
             records
-                .withdraw(repository, &self.target, self.requested_ms)
+                .record_move(repository, tag, named, self.requested_ms)
                 .await;
         }
-        records.keep_tag(repository, tag, named, self.requested_ms);
         None
     }
 

@@ -11,7 +11,7 @@
 
 use darner_mirror_upstream::RefusalGroup;
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Repository};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{ResolveTarget, Withdrawal};
 use darner_service::clock::now_ms;
 
@@ -205,16 +205,29 @@ impl Records {
     ) {
         let at_ms = now_ms().saturating_sub(withdrawal.age_ms);
         if withdrawal.whole_repository {
-            self.withdraw_repository(repository, at_ms).await
-        } else {
-            self.withdraw(repository, target, at_ms).await
-        };
-        if let (Some(digest), ResolveTarget::Manifest(Reference::Tag(tag))) =
+            self.withdraw_repository(repository, at_ms).await;
+        } else if let (Some(digest), ResolveTarget::Manifest(Reference::Tag(tag))) =
             (withdrawal.moved_to, target)
-            && self.store.withdrawn_at(repository, Some(target)) == Some(at_ms)
         {
-            self.keep_tag(repository, tag, digest, at_ms);
+            self.record_move(repository, tag, digest, at_ms).await;
+        } else {
+            self.withdraw(repository, target, at_ms).await;
         }
+    }
+
+    /// Records that upstream named `digest` for the tag at `at_ms`, and did not send it. Other nodes hear of that as a withdrawal
+    /// which names the digest.
+    pub(super) async fn record_move(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        digest: Digest,
+        at_ms: u64,
+    ) {
+        // Other nodes may ask while the withdrawal is made durable. Without the record, they would take it for a deletion.
+        self.keep_tag(repository, tag, digest, at_ms);
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
+        self.withdraw(repository, &target, at_ms).await;
     }
 
     /// The manifest that upstream has named for a tag, and has not sent. Such a record has a withdrawal of the same time, which

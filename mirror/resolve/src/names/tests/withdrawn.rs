@@ -107,6 +107,26 @@ async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
 }
 
 #[tokio::test]
+async fn a_tag_whose_new_manifest_is_not_sent_is_never_reported_as_deleted() {
+    let fake = MockRegistry::start();
+    fake.image("a", 10);
+    let seed = node("seed", Role::Seed, &fake, &[]).await;
+    found(seed.tag("a", "v1").await);
+    let pushed = fake.image("a", 20).manifest;
+    let fault = InjectedFault::Status(429);
+    fake.rule(InjectionRule::new(format!("/manifests/{pushed}"), fault));
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        seed.tag("a", "v1").await;
+        let reply = seed.held("a", v1()).await;
+        assert!(
+            matches!(reply, ResolveReply::Unavailable { withdrawal: Some(it), .. } if it.moved_to == Some(pushed)),
+            "{reply:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_gateways_404_at_an_owner_without_records_withdraws_no_blob() {
     for role in [Role::Seed, Role::Mirror] {
         let fake = MockRegistry::start();
