@@ -37,7 +37,7 @@ use crate::status::{MissingHost, RegistryReach};
 use hang::{PROBE_INTERVAL, Silence};
 use state::{ContactState, FailedAttempt};
 
-pub(super) use failure::ConnectCause;
+pub(super) use failure::{ConnectCause, is_of_tls};
 pub(super) use problems::ReportedHosts;
 
 /// Token services and storage hosts of one registry.

@@ -99,6 +99,11 @@ impl ConnectCause {
     }
 }
 
+/// Whether TLS itself has failed, as opposed to the connection below it.
+pub(crate) fn is_of_tls(error: &(dyn Error + 'static)) -> bool {
+    causes(error).any(|cause| cause.is::<rustls::Error>())
+}
+
 /// The error and its sources, including the errors that an I/O error wraps.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::verdict::{DownCause, FailingCause, ProbeFindings, ProbeResponse, RegistryHealth};
 use crate::challenge::{Challenge, TokenService};
-use crate::contact::ConnectCause;
+use crate::contact::{ConnectCause, is_of_tls};
 use crate::endpoint::Endpoint;
 use crate::error::{UpstreamFault, is_failure};
 use crate::metrics::UpstreamRequestKind;
@@ -237,7 +237,7 @@ async fn send(
             Ok(response)
         }
         Err(error) => {
-            let failure = without_response(error, &url, pool.uses_proxy_for(&url));
+            let failure = without_response(endpoint, error, &url);
             Err(timeout_at(sent_at + SLOW_REGISTRY, failure)
                 .await
                 .unwrap_or(NOT_SENT))
@@ -245,14 +245,21 @@ async fn send(
     }
 }
 
-async fn without_response(error: reqwest::Error, url: &Url, uses_proxy: bool) -> ProbeResponse {
+async fn without_response(endpoint: &Endpoint, error: reqwest::Error, url: &Url) -> ProbeResponse {
     // Otherwise the node's own rules forbid the address.
     let UpstreamFault::Network(error) = UpstreamFault::network(error) else {
         return NOT_SENT;
     };
-    match ConnectCause::of(&error, uses_proxy) {
+    let transport = &endpoint.transport;
+    let has_certificate = transport.setup.settings.client_cert_file.is_some();
+    match ConnectCause::of(&error, transport.pool.uses_proxy_for(url)) {
         _ if error.is_timeout() => SILENCE,
         ConnectCause::UnknownName | ConnectCause::Silence | ConnectCause::Refused => {
+            ProbeResponse::Down(DownCause::NoConnection)
+        }
+        // A host that has restarted resets the pooled connections, and a load balancer without servers ends each new one.
+        // A server that refuses this node's certificate may do the same.
+        ConnectCause::Handshake if !is_of_tls(&error) && !has_certificate => {
             ProbeResponse::Down(DownCause::NoConnection)
         }
         ConnectCause::Proxy if proxy_lacks_server(url).await => {

@@ -107,6 +107,33 @@ async fn a_sign_in_that_meets_the_gateway_s_404_is_an_outage_of_the_registry() {
 }
 
 #[tokio::test]
+async fn a_host_that_ends_its_connections_is_down_unless_tls_says_why() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    const HANDSHAKE_FAILURE: &[u8] = &[21, 3, 3, 0, 2, 2, 40];
+    // A socket that is closed with unread bytes resets its connection.
+    for (scheme, reads, sends, is_down) in [
+        ("http", 1, &[][..], true),
+        ("https", 1, &[], true),
+        ("https", 1 << 16, &[], true),
+        ("https", 1 << 16, HANDSHAKE_FAILURE, false),
+    ] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("{scheme}://{}", listener.local_addr().unwrap());
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                if stream.read(&mut vec![0; reads]).await.is_ok() {
+                    stream.write_all(sends).await.ok();
+                }
+            }
+        });
+        let health = client(settings(url)).upstream.probe().await;
+        assert_eq!(health.is_down(), is_down, "{scheme}, {reads}: {health}");
+    }
+}
+
+#[tokio::test]
 async fn a_tag_gets_less_time_only_while_the_probe_hangs_too() {
     let wait_of_second = async |answers_probes: bool| {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
