@@ -1,5 +1,7 @@
 //! What upstream has withdrawn does not come back when upstream fails.
 
+use darner_mock::{InjectedFault, InjectionRule};
+
 use super::*;
 
 const DOWN: Option<StatusCode> = Some(StatusCode::TOO_MANY_REQUESTS);
