@@ -86,6 +86,7 @@ impl ConnectCause {
                 "the port does not speak TLS",
                 "For plain HTTP, give the registry an [[upstream]] with an http:// url",
             ),
+            Self::Handshake if was_reached => ("the host ends each connection", on_the_way),
             Self::Handshake => (
                 "the host or a firewall ends the TLS handshake",
                 "Set client_cert_file if it demands a certificate, or HTTPS_PROXY if the runtime uses a proxy",
