@@ -11,9 +11,10 @@ use crate::fast_unpack;
 use crate::host::FileState;
 use crate::journal::SetupJournal;
 use crate::options::SetupOptions;
-use crate::plan::FilePlan;
+use crate::plan::{FilePlan, PlannedChange};
 use crate::runtimes::containerd::DISCARD;
 use crate::runtimes::containerd::host_list::DEFAULT_DIRECTORY;
+use crate::service::DROP_IN;
 
 /// A warning for each such option.
 pub(crate) fn warnings(
@@ -62,7 +63,15 @@ pub(crate) fn warnings(
     let warning = |flag| {
         format!("this run turns off {flag}, which was in effect; to keep it, add it to the command")
     };
-    flags.into_iter().map(warning).collect()
+    let mut warnings = Vec::from_iter(flags.into_iter().map(warning));
+    // That flag leaves no file, so the earlier run may instead have found no service.
+    let adds_content = |it: &PlannedChange| it.before.is_none() && it.path.ends_with(DROP_IN);
+    if !journal.files.is_empty() && plan.changes.iter().any(adds_content) {
+        warnings.push(
+            "from this run on, the mirror reads containerd's layers; to keep that off, add --no-runtime-content to the command".to_owned(),
+        );
+    }
+    warnings
 }
 
 fn lines(file: Option<&FileState>) -> impl Iterator<Item = &str> {

@@ -57,6 +57,19 @@ async fn the_service_reads_the_store_that_has_the_images() {
 }
 
 #[tokio::test]
+async fn a_run_that_does_not_repeat_no_runtime_content_says_so() {
+    let sandbox = host(EXAMPLE, "/var/lib/rancher/k3s/agent/containerd");
+    for (runtime_content, warns) in [(true, false), (false, false), (true, true), (true, false)] {
+        let options = SetupOptions {
+            runtime_content,
+            ..options(&[])
+        };
+        let report = sandbox.set_up(&options).await.unwrap().to_string();
+        assert_eq!(report.contains("--no-runtime-content"), warns, "{report}");
+    }
+}
+
+#[tokio::test]
 async fn a_containerd_that_has_not_pulled_yet_gets_a_folder_to_mount() {
     let root = "/var/lib/rancher/k3s/agent/containerd";
     let sandbox = host(EXAMPLE, "/unused");
