@@ -186,7 +186,14 @@ fn a_containerd_that_discards_layers_has_a_compressed_copy_only_during_the_pull(
         })?;
         check(record, 1, "")?;
         let copy = node.containerd.blob_file(&image.blobs[0]);
-        wait::until_true("the removal of the copy", || !copy.exists()).await
+        // If a pull ends while containerd collects garbage, containerd collects again only after its next write. On a node,
+        // that is the creation of the container.
+        wait::until("the removal of the copy", async || {
+            let write = "namespaces label k8s.io written=yes";
+            ctr(&node.containerd, write).await.ok()?;
+            (!copy.exists()).then_some(())
+        })
+        .await
     });
 }
 
