@@ -348,11 +348,14 @@ fn a_seed_fetches_a_layer_without_trusted_hashes_from_its_first_receiver() {
         containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
         containerd.pull(&image.reference(NAME)).await?;
 
-        let largest = image.largest()?.size as f64;
-        until_held(&seed, "the seed has the layer", |own, _| own >= largest).await?;
+        // The metrics of a store also count downloads in progress.
+        let largest = image.largest()?;
+        let blobs = scene.path(format!("data-{}/store/blobs/sha256", seed.name()));
+        let layer = blobs.join(largest.digest.hex());
+        wait::until_true("the seed has the layer", || layer.exists()).await?;
         let sent = metric(&warm, "darner_uploaded_bytes_total").await;
         ensure!(
-            sent >= Some(largest),
+            sent >= Some(largest.size as f64),
             "the first receiver has sent {sent:?} bytes"
         );
         rig.upstream.check_read_once(image)
