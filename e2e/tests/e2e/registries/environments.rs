@@ -142,7 +142,7 @@ async fn compare_pulls(site: &CompanySite<'_>, release: Release) -> Result<()> {
         )
     {
         // To a mirror this looks like a user's typing error, which is no problem of the node.
-        check_status(site, &cluster, &["bypassed"]).await?;
+        check_only_pulls_say_why(site, &cluster).await?;
     } else if let Some(obstacle) = of_darner {
         check_status(site, &cluster, words_for(obstacle)).await?;
     } else {
@@ -251,6 +251,21 @@ async fn check_status(site: &CompanySite<'_>, cluster: &TestCluster, words: &[&s
     )
     .await;
     waited.context(status)
+}
+
+/// `darner pulls` names the registry that does not resolve, and `darner status` reports no problem.
+async fn check_only_pulls_say_why(site: &CompanySite<'_>, cluster: &TestCluster) -> Result<()> {
+    operator::set_up(site.scene, &cluster.manager)?;
+    let registry = site.environment.registry.name();
+    wait::until("`pulls` to say why the pull has failed", async || {
+        let output = operator::run_darner(site.scene, &["pulls", "--outcome=failed"], "").ok()?;
+        let pulls = String::from_utf8(output.stdout).ok()?;
+        (pulls.contains(registry) && pulls.contains("does not resolve")).then_some(())
+    })
+    .await?;
+    let status = operator::run_darner(site.scene, &["status"], "")?;
+    ensure!(status.status.success(), "{status:?}");
+    Ok(())
 }
 
 #[test]
