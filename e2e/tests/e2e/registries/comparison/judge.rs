@@ -436,7 +436,8 @@ impl PullJudge {
         }
     }
 
-    /// Under a quota for anonymous clients, only an account can read a new image. Nodes then hold it as a private one.
+    /// Under a quota for anonymous clients, only an account can read a new image. Nodes then hold it as a private one,
+    /// which is of no use to other clients in an outage.
     fn is_held_for(&self, pull: &ComparedPull<'_>, image: Digest) -> bool {
         let is_read_anonymously = |entry: &RegistryLogEntry| {
             is_of_node(entry)
@@ -444,8 +445,14 @@ impl PullJudge {
                 && entry.digest == Some(image)
                 && entry.requester.is_anonymous()
         };
-        self.pulled.contains(&image)
-            && (!pull.requester().is_anonymous() || pull.log.iter().any(is_read_anonymously))
+        let is_shown_to_account = |entry: &RegistryLogEntry| {
+            is_of_node(entry)
+                && entry.digest == Some(image)
+                && entry.requester == pull.requester()
+                && !entry.requester.is_anonymous()
+        };
+        let is_usable = |entry| is_read_anonymously(entry) || is_shown_to_account(entry);
+        self.pulled.contains(&image) && pull.log.iter().any(is_usable)
     }
 
     /// A `GET` of a tag counts as a `HEAD` of it and a `GET` by digest, which is what containerd sends.
