@@ -103,6 +103,13 @@ async fn put(store: &ContentStore, length: u64, seed: u8) -> Digest {
     digest
 }
 
+/// The thread that has written a piece keeps the download open while it hashes. This closes it after that thread.
+async fn abandon(partial: PartialContent) {
+    while Arc::strong_count(&partial.shared) > 1 {
+        tokio::task::yield_now().await;
+    }
+}
+
 /// Content with signed hashes of its pieces.
 struct Sample {
     content: Bytes,

@@ -94,7 +94,7 @@ async fn downloads_take_space_and_abandoned_ones_are_evicted_first() {
     let (left, running) = (Sample::new(4 * PIECE, 2), Sample::new(4 * PIECE, 3));
     let partial = store.begin(&left.digest, left.size()).await.unwrap();
     left.write(&partial, [0]).await;
-    drop(partial);
+    abandon(partial).await;
     let running_partial = store.begin(&running.digest, running.size()).await.unwrap();
     let mut events = store.inner.events.subscribe();
     put(store, 2 * PIECE, 4).await;

@@ -60,7 +60,7 @@ async fn file_download_resumes_after_a_restart() {
     let partial = fixture.store.begin(&sample.digest, sample.size()).await;
     let partial = partial.unwrap();
     sample.write(&partial, 0..2).await;
-    drop(partial);
+    abandon(partial).await;
     drop(fixture.store);
     let store = open(&fixture.path).unwrap();
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();

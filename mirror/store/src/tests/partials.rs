@@ -256,7 +256,7 @@ async fn torn_journal_loses_only_the_torn_records() {
         [0, 1]
     );
     sample.write(&partial, [3]).await;
-    drop(partial);
+    abandon(partial).await;
     drop(store);
     let store = open(&crashed).unwrap();
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
