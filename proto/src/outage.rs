@@ -11,6 +11,8 @@
 
 pub mod answer;
 pub mod changes;
+pub mod choice;
+pub mod claims;
 pub mod entries;
 pub mod knowledge;
 pub mod records;

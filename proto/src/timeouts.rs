@@ -103,6 +103,8 @@ pub const PROBE_AFTER_WAIT: Duration = millis(1000);
 pub const OWNER_LOOKUP: Duration = millis(3000);
 /// For the registry, before a stale answer is used if there is one.
 pub const SLOW_REGISTRY: Duration = millis(5000);
+/// For the registry's response, if the cluster holds the name. A slower registry counts as failed.
+pub const HELD_NAME: Duration = millis(25_000);
 /// The same for a tag, while a probe shows that the whole registry hangs.
 pub const HANGING_REGISTRY: Duration = millis(750);
 /// For other nodes' newer records of a tag, if this node has its own and has already waited for a hanging registry.

@@ -2543,6 +2543,48 @@ pub struct Withdrawal {
     #[prost(bytes = "bytes", tag = "3")]
     pub moved_to: ::prost::bytes::Bytes,
 }
+/// `POST /v1/claims`. `proto/src/outage/claims.rs` describes the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimQuestion {
+    #[prost(message, optional, tag = "1")]
+    pub repository: ::core::option::Option<Source>,
+    /// A tag or a digest.
+    #[prost(string, tag = "2")]
+    pub reference: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub private: bool,
+    #[prost(bool, tag = "4")]
+    pub removed: bool,
+    #[prost(bool, tag = "5")]
+    pub look_up: bool,
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub held_digest: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "7")]
+    pub held_age_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Claims {
+    #[prost(message, repeated, tag = "1")]
+    pub claims: ::prost::alloc::vec::Vec<Claim>,
+}
+/// A record of a name, or without a digest its withdrawal.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Claim {
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub digest: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub seen_age_ms: u64,
+    #[prost(bool, tag = "4")]
+    pub private: bool,
+    #[prost(bool, tag = "5")]
+    pub hides_public: bool,
+    #[prost(bool, tag = "6")]
+    pub vouches: bool,
+    #[prost(bool, tag = "7")]
+    pub expired: bool,
+}
 /// `POST /v1/registry`
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegistryQuestion {

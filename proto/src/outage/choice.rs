@@ -1,0 +1,313 @@
+//! Chooses the image of a tag after the registry has failed, for public and private tags and for the forecast. Pure; times are
+//! Unix milliseconds.
+//!
+//! A tag cannot be verified, so one node can withhold it but cannot choose its image:
+//!
+//! 1. A digest is *vouched for* by this node's own record, by a seed's, or by those of two other nodes, with the older of their
+//!    two times. The newest such digest is chosen.
+//! 2. If no digest is vouched for, [`TagTrust::takes_one_word`] lets the newest record of any node count.
+//! 3. The pull fails if any node has a newer withdrawal, or a newer record of another digest.
+
+use std::cmp::Reverse;
+
+use crate::digest::Digest;
+
+/// What one node knows of a tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TagClaim {
+    Record(ClaimedRecord),
+    /// The registry has refused the tag, or has reported it missing.
+    Withdrawal {
+        at_ms: u64,
+        /// The request had credentials. A withdrawal outranks only records of its own kind.
+        is_private: bool,
+    },
+}
+
+/// The registry has named `digest` for a pull of the tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClaimedRecord {
+    pub digest: Digest,
+    /// 0 for a name that only containerd has.
+    pub pulled_ms: u64,
+    /// When the registry last had the tag and the digest, for a pull or for a renewal.
+    pub seen_ms: u64,
+    pub weight: RecordWeight,
+    /// The pull had credentials.
+    pub is_private: bool,
+    /// Anonymous clients got another image at that time, as from a virtual repository.
+    pub hides_public: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordWeight {
+    Vouching,
+    /// The node has taken it on one node's word, or from containerd's names.
+    Unvouched,
+    /// It is past `tag_stale`, and only keeps older records from being served.
+    Expired,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClaimSource {
+    /// The node that chooses.
+    Own,
+    Seed,
+    Mirror,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct TagTrust {
+    /// `open_in_outage` lists the repository, or `assume_down` its registry.
+    pub takes_one_word: bool,
+    /// `tags_only_from_seeds`, where a seed reads the registry. It applies to public claims.
+    pub ignores_mirrors: bool,
+}
+
+/// Why a tag is not served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TagGap {
+    /// No node has a record that may be served.
+    Unknown,
+    /// Only one other mirror vouches for a record.
+    Unvouched,
+    Withdrawn,
+    /// A node has a newer record of another digest.
+    Superseded,
+}
+
+impl TagClaim {
+    pub fn record(&self) -> Option<&ClaimedRecord> {
+        match self {
+            Self::Record(record) => Some(record),
+            Self::Withdrawal { .. } => None,
+        }
+    }
+
+    pub fn is_private(&self) -> bool {
+        match self {
+            Self::Record(record) => record.is_private,
+            Self::Withdrawal { is_private, .. } => *is_private,
+        }
+    }
+
+    fn withdraws(&self, record: &ClaimedRecord) -> bool {
+        matches!(*self, Self::Withdrawal { at_ms, is_private } if is_private == record.is_private && at_ms >= record.seen_ms)
+    }
+}
+
+impl ClaimedRecord {
+    /// A public record that vouches, and has no renewal.
+    pub fn new(digest: Digest, pulled_ms: u64) -> Self {
+        Self {
+            digest,
+            pulled_ms,
+            seen_ms: pulled_ms,
+            weight: RecordWeight::Vouching,
+            is_private: false,
+            hides_public: false,
+        }
+    }
+}
+
+/// The record to serve, with the weight that the choosing node may give its copy. Each node has at most one public and one
+/// private record among the `claims`.
+pub fn choose_tag(
+    claims: &[(ClaimSource, TagClaim)],
+    trust: TagTrust,
+) -> Result<ClaimedRecord, TagGap> {
+    let hides_public = claims
+        .iter()
+        .any(|it| it.1.record().is_some_and(|it| it.hides_public));
+    let claims = Vec::from_iter(claims.iter().filter(|(source, claim)| {
+        claim.is_private()
+            || !(hides_public || trust.ignores_mirrors && *source == ClaimSource::Mirror)
+    }));
+    let records = || claims.iter().filter_map(|it| Some((it.0, *it.1.record()?)));
+    let servable = || records().filter(|it| it.1.weight != RecordWeight::Expired);
+    let standing = Vec::from_iter(
+        servable().filter(|(_, record)| !claims.iter().any(|it| it.1.withdraws(record))),
+    );
+    let of_one_node = standing.iter().map(|it| ClaimedRecord {
+        weight: RecordWeight::Unvouched,
+        ..it.1
+    });
+    let vouched = standing.iter().filter_map(|it| vouched(it, &standing));
+    let chosen = match (newest(vouched), newest(of_one_node)) {
+        (Some(vouched), _) => vouched,
+        (None, Some(record)) if trust.takes_one_word => record,
+        (None, Some(_)) => return Err(TagGap::Unvouched),
+        (None, None) if servable().next().is_some() => return Err(TagGap::Withdrawn),
+        (None, None) => return Err(TagGap::Unknown),
+    };
+    if records().any(|(_, it)| it.digest != chosen.digest && it.pulled_ms >= chosen.pulled_ms) {
+        return Err(TagGap::Superseded);
+    }
+    Ok(ClaimedRecord {
+        hides_public,
+        ..chosen
+    })
+}
+
+/// The record as far as its node, or two mirrors together, vouch for it.
+fn vouched(
+    &(source, record): &(ClaimSource, ClaimedRecord),
+    all: &[(ClaimSource, ClaimedRecord)],
+) -> Option<ClaimedRecord> {
+    (record.weight == RecordWeight::Vouching).then_some(())?;
+    if source != ClaimSource::Mirror {
+        return Some(record);
+    }
+    let second_newest = |time: fn(&ClaimedRecord) -> u64| {
+        let same = all.iter().map(|it| &it.1).filter(|it| {
+            (it.digest, it.is_private, it.weight)
+                == (record.digest, record.is_private, record.weight)
+        });
+        let mut times = Vec::from_iter(same.map(time));
+        times.sort_unstable_by_key(|it| Reverse(*it));
+        times.get(1).copied()
+    };
+    Some(ClaimedRecord {
+        pulled_ms: second_newest(|it| it.pulled_ms)?,
+        seen_ms: second_newest(|it| it.seen_ms)?,
+        ..record
+    })
+}
+
+/// The same on every node, whatever the order of the replies.
+fn newest(records: impl Iterator<Item = ClaimedRecord>) -> Option<ClaimedRecord> {
+    records.max_by_key(|it| (it.pulled_ms, it.digest, !it.is_private, it.seen_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::ClaimSource::{Mirror, Own, Seed};
+    use super::*;
+
+    const LISTED: TagTrust = TagTrust {
+        takes_one_word: true,
+        ignores_mirrors: false,
+    };
+
+    fn image(number: u8) -> Digest {
+        Digest::sha256(&[number])
+    }
+
+    fn record(number: u8, pulled_ms: u64) -> TagClaim {
+        TagClaim::Record(ClaimedRecord::new(image(number), pulled_ms))
+    }
+
+    fn changed(claim: TagClaim, change: impl FnOnce(&mut ClaimedRecord)) -> TagClaim {
+        let mut record = *claim.record().unwrap();
+        change(&mut record);
+        TagClaim::Record(record)
+    }
+
+    fn withdrawal(at_ms: u64, is_private: bool) -> TagClaim {
+        TagClaim::Withdrawal { at_ms, is_private }
+    }
+
+    fn chosen(claims: &[(ClaimSource, TagClaim)]) -> Result<(Digest, u64), TagGap> {
+        choose_tag(claims, TagTrust::default()).map(|it| (it.digest, it.pulled_ms))
+    }
+
+    #[test]
+    fn this_node_a_seed_or_two_mirrors_vouch() {
+        assert_eq!(chosen(&[]), Err(TagGap::Unknown));
+        assert_eq!(chosen(&[(Own, record(1, 5))]), Ok((image(1), 5)));
+        assert_eq!(chosen(&[(Seed, record(1, 5))]), Ok((image(1), 5)));
+        assert_eq!(chosen(&[(Mirror, record(1, 5))]), Err(TagGap::Unvouched));
+        let mirrors = [3, 9, 5].map(|at| (Mirror, record(1, at)));
+        assert_eq!(chosen(&mirrors), Ok((image(1), 5)));
+    }
+
+    #[test]
+    fn one_mirror_withholds_a_tag_also_if_it_is_listed() {
+        let claims = [(Own, record(1, 5)), (Mirror, record(2, 6))];
+        assert_eq!(choose_tag(&claims, LISTED), Err(TagGap::Superseded));
+        let claims = [(Seed, record(1, 5)), (Mirror, withdrawal(6, false))];
+        assert_eq!(choose_tag(&claims, LISTED), Err(TagGap::Withdrawn));
+        let only_seeds = TagTrust {
+            ignores_mirrors: true,
+            ..LISTED
+        };
+        assert!(choose_tag(&claims, only_seeds).is_ok());
+    }
+
+    #[test]
+    fn a_record_on_one_word_vouches_for_nothing() {
+        let taken = choose_tag(&[(Mirror, record(1, 5))], LISTED).unwrap();
+        assert_eq!(
+            (taken.pulled_ms, taken.weight),
+            (5, RecordWeight::Unvouched)
+        );
+        for source in [Own, Seed, Mirror] {
+            let claims = [(Mirror, record(1, 5)), (source, TagClaim::Record(taken))];
+            assert_eq!(chosen(&claims), Err(TagGap::Unvouched));
+        }
+    }
+
+    #[test]
+    fn a_renewal_outlasts_a_withdrawal_and_moves_no_tag() {
+        let renewed = changed(record(1, 5), |it| it.seen_ms = 9);
+        let mut claims = vec![(Own, renewed), (Mirror, withdrawal(7, false))];
+        assert_eq!(chosen(&claims), Ok((image(1), 5)));
+        claims.push((Mirror, record(2, 6)));
+        assert_eq!(chosen(&claims), Err(TagGap::Superseded));
+    }
+
+    #[test]
+    fn an_expired_record_keeps_an_older_one_from_being_served() {
+        let expired = changed(record(2, 6), |it| it.weight = RecordWeight::Expired);
+        assert_eq!(choose_tag(&[(Own, expired)], LISTED), Err(TagGap::Unknown));
+        let claims = [(Own, record(1, 5)), (Seed, expired)];
+        assert_eq!(chosen(&claims), Err(TagGap::Superseded));
+    }
+
+    #[test]
+    fn private_records_stand_apart_from_public_ones() {
+        let private = changed(record(2, 4), |it| it.is_private = true);
+        let refused_anonymously = [(Own, private), (Own, withdrawal(9, false))];
+        assert_eq!(chosen(&refused_anonymously), Ok((image(2), 4)));
+        let turned_public = [(Own, private), (Seed, record(1, 5))];
+        assert_eq!(chosen(&turned_public), Ok((image(1), 5)));
+        let hiding = changed(private, |it| it.hides_public = true);
+        assert_eq!(
+            chosen(&[(Own, hiding), (Seed, record(1, 5))]),
+            Ok((image(2), 4))
+        );
+    }
+
+    #[test]
+    fn names_in_containerd_count_only_if_they_agree() {
+        let named = |number| changed(record(number, 0), |it| it.weight = RecordWeight::Unvouched);
+        assert!(choose_tag(&[(Own, named(1)), (Mirror, named(1))], LISTED).is_ok());
+        let differing = [(Own, named(1)), (Mirror, named(2))];
+        assert_eq!(choose_tag(&differing, LISTED), Err(TagGap::Superseded));
+    }
+
+    fn any_claim() -> impl Strategy<Value = TagClaim> {
+        prop_oneof![
+            4 => (0..3u8, 0..9u64, 0..4u64).prop_map(|(number, at, later)| changed(record(number, at), |it| it.seen_ms += later)),
+            1 => (0..9u64).prop_map(|at| withdrawal(at, false)),
+        ]
+    }
+
+    proptest! {
+        /// Whatever one mirror claims, the chosen digest is the newest record of the other nodes, and none of them has withdrawn it.
+        #[test]
+        fn one_mirror_cannot_choose(
+            honest in prop::collection::vec((prop::sample::select(vec![Own, Seed, Mirror]), any_claim()), 0..6),
+            lie in any_claim(),
+        ) {
+            let all = [honest.clone(), vec![(Mirror, lie)]].concat();
+            if let Ok((digest, _)) = chosen(&all) {
+                let records = || honest.iter().filter_map(|it| it.1.record());
+                prop_assert_eq!(records().max_by_key(|it| it.pulled_ms).map(|it| it.digest), Some(digest));
+                prop_assert!(records().any(|record| record.digest == digest && !honest.iter().any(|it| it.1.withdraws(record))));
+            }
+        }
+    }
+}
