@@ -303,7 +303,7 @@ def the_test_runs_beside_the_mirrors_and_only_reads() -> None:
 def platforms_need_no_directory_in_etc() -> None:
     for platform in ("bottlerocket", "gke", "microk8s", "openshift", "talos"):
         volumes = pod_of(render(f"--values={CHART}/platforms/{platform}.yaml")[MIRROR])["volumes"]
-        assert "/etc/" not in str(volumes), platform
+        assert "/etc/" not in str(volumes).replace("/etc/resolv.conf", ""), platform
 
 
 def long_running_containers_get_only_what_they_need() -> None:
@@ -315,9 +315,18 @@ def long_running_containers_get_only_what_they_need() -> None:
             [(paths[it["name"]], it.get("readOnly")) for it in container["volumeMounts"] if it["name"] in paths]
             for container in pod["containers"]
         )
-        assert all(path.endswith(("/var/lib/darner", ".content", "/bundle")) for path, _ in mirror), mirror
+        assert all(path.endswith(("/var/lib/darner", ".content", "/bundle", "/resolv.conf")) for path, _ in mirror), mirror
         assert all(path.endswith(("/etc/containerd", "/certs.d")) for path, _ in sidecar), sidecar
         assert [path for path, is_read_only in sidecar if not is_read_only] == [expected]
+
+
+def mirrors_read_the_nodes_name_servers() -> None:
+    path = "/run/darner-dns/resolv.conf"
+    pod = pod_of(render()[MIRROR])
+    assert {"name": "node-dns", "hostPath": {"path": "/etc/resolv.conf", "type": "FileOrCreate"}} in pod["volumes"]
+    assert {"name": "node-dns", "mountPath": path, "readOnly": True} in pod["containers"][0]["volumeMounts"]
+    assert f'"{path}"' in (HERE / "../../mirror/upstream/src/name_lookup/node_dns.rs").read_text()
+    assert "node-dns" not in str(render("--set=mirror.nodeTrustStore=false,mirror.containerd.configure=false"))
 
 
 def mirrors_mount_the_nodes_ca_bundle_through_a_link() -> None:
@@ -446,6 +455,7 @@ only_pull_events_let_the_manager_read_events()
 the_test_runs_beside_the_mirrors_and_only_reads()
 platforms_need_no_directory_in_etc()
 long_running_containers_get_only_what_they_need()
+mirrors_read_the_nodes_name_servers()
 mirrors_mount_the_nodes_ca_bundle_through_a_link()
 fast_unpacking_costs_no_node_its_mirror()
 a_strategy_keeps_its_zero()

@@ -30,6 +30,8 @@ TOOLS = TARGET / "tools"
 PLACE = TARGET / "kubernetes"
 
 CONTROL_PLANE = "10.77.0.1"
+# The name server of pods. Nodes use the one at the control plane's address.
+CLUSTER_DNS = "10.77.0.3"
 # Looks like a public address to the programs under test.
 REGISTRIES = "203.0.113.10"
 PUBLIC = ["registry-1.docker.io", "docker.io", "registry.k8s.io", "ghcr.io"]
@@ -109,10 +111,11 @@ class Api:
 class Dns:
     """A DNS server for services, pods of headless services, and registries. It does not cache."""
 
-    def __init__(self, api):
+    def __init__(self, api, address: str):
         self.api = api
+        self.is_down = False
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self.socket.bind((CONTROL_PLANE, 53))
+        self.socket.bind((address, 53))
         self.workers = concurrent.futures.ThreadPoolExecutor(8)
         threading.Thread(target=self.serve, daemon=True).start()
 
@@ -123,7 +126,7 @@ class Dns:
 
     def answer(self, query: bytes, client: tuple[str, int], received: float) -> None:
         # On a busy machine, retries would fill the queue until every answer comes too late.
-        if time.monotonic() - received > 1:
+        if self.is_down or time.monotonic() - received > 1:
             return
         end = query.index(0, 12)
         labels, at = [], 12
@@ -272,6 +275,7 @@ def start_network():
     run("ip", "link", "set", "nodes", "up")
     for address in {f"{CONTROL_PLANE}/24", f"{REGISTRIES}/32", *(f"{address}/24" for address in COMPANY.values())}:
         run("ip", "address", "add", address, "dev", "nodes")
+    run("ip", "address", "add", f"{CLUSTER_DNS}/24", "dev", "nodes")
     run("sysctl", "-qw", "net.ipv4.ip_forward=1")
 
 
@@ -312,7 +316,7 @@ def write_settings(token):
             "authorization": {"mode": "AlwaysAllow"},
             "cgroupDriver": "cgroupfs",
             "failCgroupV1": False,
-            "clusterDNS": [CONTROL_PLANE],
+            "clusterDNS": [CLUSTER_DNS],
             "clusterDomain": "cluster.local",
             "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
             "resolvConf": "/etc/resolv.conf",
@@ -456,7 +460,7 @@ class Cluster:
         self.start_registry()
         self.start_private_registry()
         start_control_plane(self.api)
-        self.dns = Dns(self.api)
+        self.node_dns, self.dns = Dns(self.api, CONTROL_PLANE), Dns(self.api, CLUSTER_DNS)
         self.pause = push_pause()
         self.disk_size = disk_size
         self.numbers = itertools.count(1)

@@ -262,6 +262,26 @@ def registry_away(cluster):
 
 
 @scene
+def cluster_dns_down(cluster):
+    """A mirror that starts while the cluster's DNS is down reads registries, which it resolves as its node does."""
+    node = cluster.nodes[0]
+    image = f"ghcr.io/library/new:{time.monotonic_ns()}"
+    cluster.push(image, 3)
+    cluster.dns.is_down = True
+    try:
+        selectors = ("--selector=app.kubernetes.io/component=mirror", f"--field-selector=spec.nodeName={node.name}")
+        kubectl("delete", "pod", *selectors)
+        wait_for("the new mirror", 90, lambda: mirror_answers(node) and host_files(node))
+        began = time.monotonic()
+        node.pull(image)
+        print(f"    the pull took {time.monotonic() - began:.0f} s")
+        assert served(node) > 3_000_000, f"{node.name} pulled from the registry"
+    finally:
+        cluster.dns.is_down = False
+    rolled_out()
+
+
+@scene
 def host_file(cluster):
     """The mirror restores a deleted hosts.toml. It reports a registry directory that shadows it, and stays ready."""
     healthy, shadowed = cluster.nodes

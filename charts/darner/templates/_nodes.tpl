@@ -14,6 +14,11 @@ rke2: /var/lib/rancher/rke2/agent/etc/containerd
 {{- end -}}
 {{- end }}
 
+{{/* Not empty if a mirror's pod has volumes in the node's /etc, which a policy for host paths may forbid. */}}
+{{- define "darner.mountsNodeEtc" -}}
+{{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure (.Values.fastUnpack).enabled -}}true{{- end -}}
+{{- end }}
+
 {{/* The flags that tell the init container and the sidecar where the node's files are. */}}
 {{- define "darner.certsDirFlags" -}}
 - --root=/host

@@ -122,6 +122,9 @@ volumeMounts:
   {{- if and (eq $role "mirror") $values.containerd.configure }}
   - { name: node-authorities, mountPath: /run/darner-node, readOnly: true }
   {{- end }}
+  {{- if and (eq $role "mirror") (include "darner.mountsNodeEtc" $root) }}
+  - { name: node-dns, mountPath: /run/darner-dns/resolv.conf, readOnly: true }
+  {{- end }}
   {{- if and (eq $role "mirror") (include "darner.followsTrustStore" $root) }}
   - { name: node-trust-store, mountPath: /run/darner-trust-store, readOnly: true }
   {{- end }}

@@ -101,6 +101,7 @@ spec:
       # The runtime on the node reaches the mirror over the node's own loopback, which nothing
       # outside the node can: that is the registry port's protection.
       hostNetwork: true
+      # For Services. The mirror looks up registries with the node's resolv.conf, as the container runtime does.
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 60
       initContainers:
@@ -230,9 +231,12 @@ spec:
         {{- include "darner.volumes" (list . "mirror") | nindent 8 }}
         - name: data
           hostPath: { path: {{ .Values.mirror.hostPath }}, type: DirectoryOrCreate }
-        {{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure $fastUnpack }}
+        {{- if include "darner.mountsNodeEtc" . }}
         - name: node-etc
           hostPath: { path: /etc, type: Directory }
+        # Often a link that leads out of /etc. An air-gapped node may have none, which means the same as an empty one.
+        - name: node-dns
+          hostPath: { path: /etc/resolv.conf, type: FileOrCreate }
         {{- end }}
         {{- if $followsTrust }}
         # Not inside node-links, where the init container removes every other entry.

@@ -21,7 +21,7 @@ use tower::BoxError;
 use url::{Host, Url};
 
 use super::error::UpstreamFault;
-use super::name_lookup::NameLookups;
+use super::name_lookup::{NameLookups, may_be_service};
 use super::origin::RegistryOrigin;
 
 /// Classes of addresses, from the most public to the most restricted.
@@ -64,6 +64,8 @@ struct DialPolicy {
     /// The most restricted zone that redirects may lead to; `None` until the upstream's name is resolved.
     reach: Mutex<Option<Zone>>,
     lookups: NameLookups,
+    /// For registries, which the container runtime resolves on the node. `None` for other upstreams, and for those in the cluster.
+    node_lookups: Option<NameLookups>,
 }
 
 impl DialGuard {
@@ -81,26 +83,43 @@ impl DialGuard {
             reach => reach,
         };
         let is_cloud = matches!(&own, Some(Host::Domain(name)) if cloud::is_registry(name));
-        Self::of(own, is_cloud, reach)
+        let is_in_cluster = matches!(&own, Some(Host::Domain(name)) if may_be_service(name, origin.has_other_host()));
+        Self::of(
+            own,
+            is_cloud,
+            reach,
+            (!is_in_cluster).then(NameLookups::of_node),
+        )
     }
 
     /// A guard without an upstream host that allows all zones up to `reach`.
     pub(super) fn within(reach: Zone) -> Self {
-        Self::of(None, false, Some(reach))
+        Self::of(None, false, Some(reach), Some(NameLookups::of_node()))
+    }
+
+    /// As [`DialGuard::within`], for the URLs of files. Their clients are pods, which use the cluster's DNS.
+    pub(super) fn for_files(reach: Zone) -> Self {
+        Self::of(None, false, Some(reach), None)
     }
 
     /// A guard for all registries of the clouds. Once one of them is private, other private hosts are allowed too.
     pub(super) fn of_clouds() -> Self {
-        Self::of(None, true, Some(Zone::Public))
+        Self::of(None, true, Some(Zone::Public), Some(NameLookups::of_node()))
     }
 
-    fn of(own: Option<Host>, is_cloud: bool, reach: Option<Zone>) -> Self {
+    fn of(
+        own: Option<Host>,
+        is_cloud: bool,
+        reach: Option<Zone>,
+        node_lookups: Option<NameLookups>,
+    ) -> Self {
         Self(Arc::new(DialPolicy {
             own,
             is_cloud,
             proxies: proxies(),
             reach: Mutex::new(reach),
-            lookups: NameLookups::default(),
+            lookups: NameLookups::of_process(),
+            node_lookups,
         }))
     }
 
@@ -130,7 +149,12 @@ impl DialGuard {
 
     /// The addresses of `name` that may be dialled. The error is the look-up's, or [`AddressRefused`].
     pub(super) async fn look_up(&self, name: &str, port: u16) -> Result<Vec<SocketAddr>, BoxError> {
-        let found = self.0.lookups.addresses(name).await?.into_iter();
+        let is_proxy = self.0.proxies.iter().any(|proxy| proxy == name);
+        let lookups = match &self.0.node_lookups {
+            Some(of_node) if !may_be_service(name, is_proxy) => of_node,
+            _ => &self.0.lookups,
+        };
+        let found = lookups.addresses(name).await?.into_iter();
         Ok(self.admitted(name, found.map(|address| (address, port).into()).collect())?)
     }
 

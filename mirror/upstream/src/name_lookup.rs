@@ -16,6 +16,8 @@ use tokio::time::{Instant, timeout};
 
 use super::timeouts::NAME_LOOKUP;
 
+mod node_dns;
+
 const REUSE_FACTOR: u32 = 12;
 const MAX_REUSE: Duration = Duration::from_secs(60);
 const MAX_NAMES: u64 = 1000;
@@ -35,13 +37,27 @@ struct LookupOutcome {
     reused_until: Instant,
 }
 
-impl Default for NameLookups {
-    fn default() -> Self {
-        Self::with(|name| Ok((name, 0).to_socket_addrs()?.map(|at| at.ip()).collect()))
-    }
+fn system_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
+    Ok((name, 0).to_socket_addrs()?.map(|at| at.ip()).collect())
+}
+
+/// Whether a pod's resolver may take `name` for a Kubernetes Service. An operator may shorten a Service's name to `SERVICE` or
+/// `SERVICE.NAMESPACE`, and a namespace may be named like a top-level domain.
+pub(super) fn may_be_service(name: &str, is_configured: bool) -> bool {
+    name.split('.').skip(2).any(|label| label == "svc")
+        || (is_configured && name.matches('.').count() <= 1)
 }
 
 impl NameLookups {
+    pub(super) fn of_process() -> Self {
+        Self::with(system_addresses)
+    }
+
+    /// In the chart's pods, asks the node's name servers before the cluster's.
+    pub(super) fn of_node() -> Self {
+        Self::with(|name| node_dns::addresses(name).map_or_else(|| system_addresses(name), Ok))
+    }
+
     fn with(resolver: SystemResolver) -> Self {
         Self {
             resolver,
@@ -95,6 +111,20 @@ mod tests {
     use futures_util::future::try_join_all;
 
     use super::*;
+
+    #[test]
+    fn a_short_name_may_be_a_service_only_if_the_operator_has_written_it() {
+        for (name, by_client, by_operator) in [
+            ("cache.tools.svc", true, true),
+            ("cache.tools.svc.cluster.local", true, true),
+            ("cache.tools", false, true),
+            ("proxy", false, true),
+            ("svc.corp.example", false, false),
+        ] {
+            let found = [false, true].map(|is_configured| may_be_service(name, is_configured));
+            assert_eq!(found, [by_client, by_operator], "{name}");
+        }
+    }
 
     #[tokio::test]
     async fn a_slow_answer_serves_concurrent_and_later_callers_although_the_first_has_left() {

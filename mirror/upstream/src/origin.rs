@@ -30,6 +30,7 @@ pub(super) struct RegistryOrigin {
     /// The prefix of repository names, with a trailing slash. Caches that serve several registries on one host use it.
     project: String,
     is_hub: bool,
+    has_other_host: bool,
     /// A token service on another host, configured by the operator.
     token_service: Option<Url>,
 }
@@ -50,12 +51,18 @@ impl RegistryOrigin {
         }
         let (path_prefix, project) = split_at_v2(base.path());
         Ok(Self {
+            has_other_host: base.host_str() != name.as_str().split(':').next(),
             base,
             path_prefix,
             project,
             is_hub: name.as_str() == DOCKER_HUB,
             token_service: None,
         })
+    }
+
+    /// Whether the host differs from the registry's name, as that of a cache does.
+    pub(super) fn has_other_host(&self) -> bool {
+        self.has_other_host
     }
 
     /// Sets the token service that the operator has configured.

@@ -36,7 +36,7 @@ impl RouteClient {
         Self {
             authorities,
             route: route.cloned(),
-            guard: DialGuard::within(reach(route)),
+            guard: DialGuard::for_files(reach(route)),
             any_version: OnceLock::new(),
             http1: OnceLock::new(),
         }
