@@ -22,11 +22,11 @@ use crate::node_copy;
 use crate::node_files::SidecarMounts;
 use crate::options::{Adoption, MirrorUpstream, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, TargetFile};
-use crate::runtimes::containerd::HOSTS_FILE;
 use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::host_directories::HostsRoot;
 use crate::runtimes::containerd::host_files::{HostFilePlan, HostFilePlanner};
-use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, Obstacle};
+use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
+use crate::runtimes::containerd::{self, HOSTS_FILE};
 use crate::session::JOURNAL;
 use crate::step::FileStep;
 
@@ -153,11 +153,15 @@ impl HostsFile {
                 format!("does not name the mirror: {}", why(DEFAULT_DIRECTORY))
             }
             (false, _) => {
-                let table = hosts::table(&self.mirror, &HostFields::default());
+                let tables = HostList::default().mirror_tables(
+                    DEFAULT_DIRECTORY,
+                    &self.mirror,
+                    &HostFields::default(),
+                );
                 return Err(NodeError::Foreign {
                     path,
                     why: why(DEFAULT_DIRECTORY),
-                    table,
+                    table: tables.before,
                 });
             }
         };
@@ -216,6 +220,7 @@ impl HostsFile {
         later: &[HostsRoot],
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
     ) -> HostFilePlan {
+        let logins = containerd::logins(&self.directory.node(), &self.directory.config());
         let plan_with = |options: &SetupOptions| {
             let view = HostView {
                 host: &own.host,
@@ -229,6 +234,7 @@ impl HostsFile {
                 later,
                 heading: HEADING,
                 fields: HostFields::default(),
+                logins: &logins,
             }
             .plan()
         };
@@ -237,10 +243,9 @@ impl HostsFile {
             ..SetupOptions::new(&self.mirror)
         };
         let plan = plan_with(&options);
-        if !plan
-            .left
-            .iter()
-            .any(|(_, obstacle)| matches!(obstacle, Obstacle::OtherHosts(_)))
+        let mut obstacles = plan.left.iter().map(|(_, obstacle)| obstacle);
+        if !obstacles.any(|it| matches!(it, Obstacle::OtherHosts(_)))
+            && !logins.iter().any(|it| options.login_may_change_tags(it))
         {
             return plan;
         }

@@ -9,6 +9,7 @@
 //! ```text
 //! session   one run on a host: recover, plan, apply, probe, then commit or roll back
 //!  |--> runtimes   finds runtimes and decides which files each needs
+//!  |     '--> mirror_entries   the addresses under which they list the mirror
 //!  |--> service    lets the mirror's service read the runtime's layers; fast_unpack adds a service beside it
 //!  |--> plan       compares these files with the host: which have to change
 //!  |     '--> edit      changes the text of one file
@@ -41,6 +42,7 @@ mod host;
 mod hosts_file;
 mod images;
 mod journal;
+mod mirror_entries;
 mod node;
 mod node_copy;
 mod node_files;

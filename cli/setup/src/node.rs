@@ -89,7 +89,7 @@ impl NodeCommand {
 
     /// Runs the command once and returns its output. A failure leaves no partly written file.
     ///
-    /// `ask_mirror` is called only if a hosts.toml names other hosts. `warn` gets an error that does not fail the command.
+    /// `ask_mirror` is called only if a hosts.toml names other hosts, or containerd has a login. `warn` gets an error that does not fail the command.
     pub async fn run(
         &self,
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,

@@ -53,7 +53,7 @@ pub(crate) fn read(directory: &CertsDirArgs, write_failure: Option<String>) -> O
     let mut names = Vec::from_iter(roots.into_iter().map(|root| root.path));
     for registry in registries {
         copy(&registry.file(), |text| {
-            Some(HostList::parse(text).ok()?.redacted().text(""))
+            Some(HostList::parse(text).ok()?.redacted().text())
         });
         names.extend(
             node.list(&registry.path)

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use darner_proto::name::RegistryName;
+use darner_service::config::KNOWN;
 
 use crate::plan::{CA_FILE, Edit, OURS, TargetFile};
 
@@ -45,6 +46,8 @@ pub struct MirrorUpstream {
     pub name: String,
     /// The URLs that repositories' names are appended to, in the order in which they are asked.
     pub endpoints: Vec<String>,
+    /// Whether it shows every account the images that it shows anonymous clients.
+    pub is_same_for_all: bool,
 }
 
 impl SetupOptions {
@@ -64,6 +67,17 @@ impl SetupOptions {
             }
         }
         names
+    }
+
+    /// Whether a login at `host` may change the image that a tag resolves to, as it does in a virtual repository. containerd
+    /// gives a mirror no login from its own settings.
+    pub(crate) fn login_may_change_tags(&self, host: &RegistryName) -> bool {
+        let registry = host.clone().without_alias();
+        let same = self.upstreams.iter().filter(|it| it.is_same_for_all);
+        let mut same = same
+            .map(|it| it.name.as_str())
+            .chain(KNOWN.map(|(name, _)| name));
+        !same.any(|name| name == registry.as_str())
     }
 
     pub(crate) fn address(&self) -> &str {

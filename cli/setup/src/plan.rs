@@ -32,16 +32,16 @@ pub(crate) struct RuntimePlan {
 pub(crate) enum Edit {
     /// Create the file with this text.
     Own(String),
-    /// Add the mirror before the other hosts.
-    Hosts(hosts::HostFields),
-    /// Add the mirror before the other ones.
-    DaemonJson,
+    /// Add these tables around the other hosts.
+    Hosts(hosts::AddedTables),
+    /// Add the mirror before the other ones, or else around them and Docker Hub.
+    DaemonJson { lists_twice: bool },
     /// Replace containerd's configuration by this text, which has the key for the directory of host
     /// files.
     ContainerdConfig(String),
     /// Add the mirror for these registries. With TLS, the path is that of the mirror's certificate
     /// authority.
-    RegistriesYaml(Vec<String>, Option<PathBuf>),
+    RegistriesYaml(yaml::RegistryEndpoints, Option<PathBuf>),
 }
 
 /// A file that has to name the mirror.
@@ -97,7 +97,7 @@ impl Edit {
         match self {
             Self::Own(_) => FileKind::Own,
             Self::Hosts(_) => FileKind::Hosts,
-            Self::DaemonJson => FileKind::DaemonJson,
+            Self::DaemonJson { .. } => FileKind::DaemonJson,
             Self::ContainerdConfig(_) => FileKind::ContainerdConfig,
             Self::RegistriesYaml(..) => FileKind::RegistriesYaml,
         }
@@ -111,8 +111,8 @@ impl Edit {
                  hosts.toml run this with --adopt:\n{}",
                 without_comments(text)
             ))),
-            (Self::Hosts(fields), base) => hosts::adopt(base.unwrap_or_default(), mirror, fields),
-            (Self::DaemonJson, base) => json::add(base, mirror),
+            (Self::Hosts(added), base) => hosts::adopt(base.unwrap_or_default(), mirror, added),
+            (Self::DaemonJson { lists_twice }, base) => json::add(base, mirror, *lists_twice),
             (Self::ContainerdConfig(text), _) => Ok(text.clone()),
             (Self::RegistriesYaml(registries, ca), base) => {
                 let base = base.unwrap_or_default();

@@ -236,9 +236,25 @@ async fn each_runtime_is_configured_in_its_own_format() {
         .iter()
         .find(|table| table["prefix"].as_str() == Some("ghcr.io"))
         .unwrap();
+    let mirrors = ghcr["mirror"].as_array().unwrap().iter().map(|mirror| {
+        let text = |key| mirror.get(key).and_then(toml::Value::as_str);
+        (
+            text("location").unwrap(),
+            text("pull-from-mirror"),
+            mirror.get("insecure").is_some(),
+        )
+    });
     assert_eq!(
-        ghcr["mirror"][0]["location"].as_str(),
-        Some("127.0.0.1:7420/ghcr.io")
+        Vec::from_iter(mirrors),
+        [
+            (
+                "127.0.0.1:7420/ghcr.io/darner__first",
+                Some("tag-only"),
+                true
+            ),
+            ("ghcr.io", Some("tag-only"), false),
+            ("127.0.0.1:7420/ghcr.io", None, true),
+        ]
     );
     let theirs = tables
         .iter()
@@ -273,9 +289,11 @@ async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
         .read(&format!("{place}/_default/hosts.toml"))
         .parse()
         .unwrap();
-    assert_eq!(hosts["host"].as_table().unwrap().len(), 1, "{hosts}");
+    assert_eq!(hosts["host"].as_table().unwrap().len(), 2, "{hosts}");
     let ca = format!("{place}/darner-ca.crt");
-    assert_eq!(hosts["host"][SECURED]["ca"].as_str(), Some(ca.as_str()));
+    for entry in [SECURED, &format!("{SECURED}/redirect")] {
+        assert_eq!(hosts["host"][entry]["ca"].as_str(), Some(ca.as_str()));
+    }
     for place in [
         place.to_owned(),
         "/etc/docker/certs.d/127.0.0.1:7420".to_owned(),

@@ -19,6 +19,7 @@ pub(crate) fn from_descriptions(registries: &[RegistryDescription]) -> Vec<Mirro
     let upstreams = registries.iter().map(|registry| MirrorUpstream {
         name: registry.name.clone(),
         endpoints: registry.endpoints.clone(),
+        is_same_for_all: registry.is_same_for_all,
     });
     upstreams.collect()
 }

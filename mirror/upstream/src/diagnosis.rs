@@ -32,6 +32,9 @@ pub struct RegistryDescription {
     /// The URLs that repositories' names are appended to, in the order in which they are asked.
     pub endpoints: Vec<String>,
     pub has_credentials: bool,
+    /// `public_registry`.
+    #[serde(default)]
+    pub is_same_for_all: bool,
 }
 
 /// What a registry answers this node for one image.
@@ -142,6 +145,7 @@ impl RegistryClient {
             url: self.setup.settings.url.clone(),
             endpoints: endpoints.map(|it| it.transport.origin.root()).collect(),
             has_credentials: self.setup.settings.has_credentials() || self.setup.login.is_some(),
+            is_same_for_all: self.setup.settings.public_registry,
         }
     }
 }

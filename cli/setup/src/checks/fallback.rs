@@ -7,6 +7,7 @@ use toml::{Table, Value};
 
 use super::Finding;
 use super::runtimes::address;
+use crate::mirror_entries::plain_address;
 use crate::plan::HostView;
 use crate::runtimes::containerd::{self, HOSTS_FILE};
 use crate::runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
@@ -87,7 +88,7 @@ fn misconfiguration(table: &Table, mirror: &str) -> (bool, Option<(&'static str,
     }
     let hosts = table.get("host").and_then(Value::as_table);
     let ours = hosts.into_iter().flatten();
-    let ours = ours.filter(|(url, _)| address(url) == mirror);
+    let ours = ours.filter(|(url, _)| address(plain_address(url)) == mirror);
     let mut names = false;
     for (url, host) in ours {
         names = true;

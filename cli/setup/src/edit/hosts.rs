@@ -1,10 +1,15 @@
-//! containerd's `hosts.toml`: puts a `[host]` table for the mirror before the other tables.
+//! containerd's `hosts.toml`: puts the mirror's `[host]` tables around the other tables.
 
 use std::path::PathBuf;
 
 use toml::Table;
 
-use super::{EditError, block, insert_line, without_blocks};
+use super::toml::header;
+use super::{END, EditError, block, insert_line, without_blocks};
+use crate::mirror_entries::plain_address;
+
+/// containerd otherwise waits 30 seconds for a host that drops packets. Releases before 2.1 ignore the key.
+pub(crate) const DIAL_TIMEOUT: &str = "10s";
 
 /// The fields of a `[host]` table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,31 +21,40 @@ pub(crate) struct HostFields {
     pub(crate) has_referrers: bool,
 }
 
+/// The tables that darner adds to a hosts.toml.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct AddedTables {
+    pub(crate) before: String,
+    /// Empty unless the file's own hosts come between the mirror's two entries.
+    pub(crate) after: String,
+}
+
 /// A `[host]` table, since containerd falls back to the registry itself only from hosts and not
 /// from `server`.
-pub(crate) fn table(mirror: &str, fields: &HostFields) -> String {
-    let ca = fields.ca.as_ref();
-    let ca = ca.map_or(String::new(), |path| {
-        format!("  ca = \"{}\"\n", path.display())
-    });
+pub(crate) fn table(url: &str, fields: &HostFields) -> String {
     let more = if fields.has_referrers {
         ", \"referrers\""
     } else {
         ""
     };
-    format!("[host.\"{mirror}\"]\n  capabilities = [\"pull\", \"resolve\"{more}]\n{ca}")
+    let ca = fields.ca.as_ref();
+    let ca = ca.map_or(String::new(), |path| {
+        format!("  ca = \"{}\"\n", path.display())
+    });
+    format!(
+        "[host.\"{url}\"]\n  capabilities = [\"pull\", \"resolve\"{more}]\n  dial_timeout = \"{DIAL_TIMEOUT}\"\n{ca}"
+    )
 }
 
-/// Whether the text has a table for the mirror.
+/// Whether the text has a table for any entry of the mirror.
 pub(crate) fn names(text: &str, mirror: &str) -> Result<bool, EditError> {
     let parsed = parse(text)?;
-    Ok(parsed
-        .get("host")
-        .is_some_and(|hosts| hosts.get(mirror).is_some()))
+    let hosts = parsed.get("host").and_then(|hosts| hosts.as_table());
+    Ok(hosts.is_some_and(|hosts| hosts.keys().any(|url| plain_address(url) == mirror)))
 }
 
-/// Adds the mirror's table before all others: containerd tries hosts in their order.
-pub(crate) fn adopt(text: &str, mirror: &str, fields: &HostFields) -> Result<String, EditError> {
+/// Adds the tables, unless the text names the mirror. containerd tries hosts in their order.
+pub(crate) fn adopt(text: &str, mirror: &str, added: &AddedTables) -> Result<String, EditError> {
     if names(text, mirror)? {
         return Ok(text.to_owned());
     }
@@ -48,17 +62,26 @@ pub(crate) fn adopt(text: &str, mirror: &str, fields: &HostFields) -> Result<Str
     let hosts = expected
         .entry("host")
         .or_insert_with(|| Table::new().into());
-    let ours: Table = parse(&table(mirror, fields))?;
-    let ours = ours["host"].as_table().cloned().unwrap_or_default();
-    match hosts.as_table_mut() {
-        Some(hosts) => hosts.extend(ours),
-        None => return Err(EditError::shape("its `host` is not a table")),
+    let hosts = hosts.as_table_mut();
+    let hosts = hosts.ok_or_else(|| EditError::shape("its `host` is not a table"))?;
+    let mut edited = text.to_owned();
+    if !added.after.is_empty() {
+        edited = with_dial_timeouts(text, hosts);
+        edited = insert_line(&edited, usize::MAX, &block("", &added.after));
     }
-    let first = text
-        .lines()
-        .position(|line| line.trim_start().starts_with('['))
-        .unwrap_or(text.lines().count());
-    let edited = insert_line(text, first, &block("", &table(mirror, fields)));
+    let ours = parse(&format!("{}{}", added.before, added.after))?;
+    hosts.extend(ours["host"].as_table().cloned().unwrap_or_default());
+    let is_table = |line: &str| line.trim_start().starts_with('[');
+    let first = text.lines().position(is_table);
+    edited = insert_line(
+        &edited,
+        first.unwrap_or(text.lines().count()),
+        &block("", &added.before),
+    );
+    if !text.is_empty() && !text.ends_with('\n') && edited.ends_with(&format!("{END}\n")) {
+        // From this, `strip` sees that the last line had no end.
+        edited.pop();
+    }
     if parse(&edited).is_ok_and(|found| found == expected) {
         Ok(edited)
     } else {
@@ -68,9 +91,30 @@ pub(crate) fn adopt(text: &str, mirror: &str, fields: &HostFields) -> Result<Str
     }
 }
 
+/// Gives each host a `dial_timeout` that has none, in `text` and in its parsed `hosts`. The second entry waits for them.
+fn with_dial_timeouts(text: &str, hosts: &mut Table) -> String {
+    let mut edited = text.to_owned();
+    let lines = Vec::from_iter(text.lines().enumerate());
+    for (number, line) in lines.into_iter().rev() {
+        if let Some([section, url]) = header(line).as_deref()
+            && section == "host"
+            && let Some(host) = hosts.get_mut(url).and_then(|it| it.as_table_mut())
+            && !host.contains_key("dial_timeout")
+        {
+            host.insert("dial_timeout".to_owned(), DIAL_TIMEOUT.into());
+            let key = format!("dial_timeout = \"{DIAL_TIMEOUT}\"");
+            edited = insert_line(&edited, number + 1, &block("  ", &key));
+        }
+    }
+    edited
+}
+
 /// Removes what [`adopt`] added.
 pub(crate) fn strip(text: &str) -> Result<String, EditError> {
-    let left = without_blocks(text);
+    let mut left = without_blocks(text);
+    if text.ends_with(END) && left.ends_with('\n') {
+        left.pop();
+    }
     parse(&left)?;
     Ok(left)
 }
@@ -89,26 +133,32 @@ mod tests {
         [host.\"https://proxy.example\"]   # first\n  ca = \"/etc/ca.pem\"\n  skip_verify = true\n\
         [host.\"https://proxy.example\".header]\n  x-a = [\"b\"]\n";
 
+    fn around(mirror: &str, fields: &HostFields) -> AddedTables {
+        AddedTables {
+            before: table(&format!("{mirror}/first"), fields),
+            after: table(mirror, fields),
+        }
+    }
+
+    fn adopted(text: &str) -> Result<String, EditError> {
+        adopt(text, MIRROR, &around(MIRROR, &HostFields::default()))
+    }
+
     #[test]
-    fn the_mirror_comes_first_and_the_rest_stays() {
-        let adopted = adopt(THEIRS, MIRROR, &HostFields::default()).unwrap();
-        let hosts = adopted.find(MIRROR).unwrap();
-        assert!(
-            hosts < adopted.find("https://proxy.example").unwrap(),
-            "{adopted}"
-        );
-        assert!(adopted.find("server").unwrap() < hosts);
-        assert_eq!(strip(&adopted).unwrap(), THEIRS);
-        assert_eq!(
-            adopt(&adopted, MIRROR, &HostFields::default()).unwrap(),
-            adopted
-        );
+    fn the_mirror_comes_first_and_last_and_the_rest_stays() {
+        let text = adopted(THEIRS).unwrap();
+        let order = ["server", "7420/first\"", "proxy.example", "x-a", "7420\""];
+        assert!(order.map(|it| text.find(it).unwrap()).is_sorted(), "{text}");
+        let theirs = &parse(&text).unwrap()["host"]["https://proxy.example"];
+        assert_eq!(theirs["dial_timeout"].as_str(), Some("10s"));
+        assert_eq!(strip(&text).unwrap(), THEIRS);
+        assert_eq!(adopted(&text).unwrap(), text);
         let secured = "https://127.0.0.1:7420";
         let fields = HostFields {
             ca: Some("/a/ca.crt".into()),
             has_referrers: true,
         };
-        let adopted = adopt(THEIRS, secured, &fields).unwrap();
+        let adopted = adopt(THEIRS, secured, &around(secured, &fields)).unwrap();
         let found = parse(&adopted).unwrap();
         assert_eq!(found["host"][secured]["ca"].as_str(), Some("/a/ca.crt"));
         assert_eq!(
@@ -120,15 +170,22 @@ mod tests {
 
     #[test]
     fn other_forms() {
-        for text in ["", "# nothing yet", "server = \"https://a.example\""] {
-            let adopted = adopt(text, MIRROR, &HostFields::default()).unwrap();
-            assert!(names(&adopted, MIRROR).unwrap(), "{adopted}");
+        for text in [
+            "",
+            "# nothing yet",
+            "server = \"https://a.example\"",
+            "[host.'a.example']",
+            "[host.'a.example']\ndial_timeout = '1s'",
+        ] {
+            let edited = adopted(text).unwrap();
+            assert!(names(&edited, MIRROR).unwrap(), "{edited}");
+            assert_eq!(strip(&edited).unwrap(), text);
         }
         let inline = "host = { \"https://a.example\" = { skip_verify = true } }\n";
-        assert!(adopt(inline, MIRROR, &HostFields::default()).is_err());
+        assert!(adopted(inline).is_err());
         let hidden = "note = '''\n[not a table]\n'''\n[host.\"https://a.example\"]\n";
-        assert!(adopt(hidden, MIRROR, &HostFields::default()).is_err());
-        let broken = adopt("[host", MIRROR, &HostFields::default()).unwrap_err();
+        assert!(adopted(hidden).is_err());
+        let broken = adopted("[host").unwrap_err();
         assert!(matches!(broken, EditError::Broken { .. }), "{broken:?}");
     }
 }

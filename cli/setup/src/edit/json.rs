@@ -1,12 +1,15 @@
-//! Docker's `daemon.json`: puts the mirror first in `registry-mirrors`.
+//! Docker's `daemon.json`: adds the mirror to `registry-mirrors`.
 
 use jsonc_parser::ParseOptions;
-use jsonc_parser::cst::{CstArray, CstInputValue, CstNode, CstObject, CstRootNode};
+use jsonc_parser::cst::{CstArray, CstInputValue, CstObject, CstRootNode};
 use serde_json::Value;
 
 use super::EditError;
+use crate::mirror_entries::{FIRST, plain_address};
 
 const KEY: &str = "registry-mirrors";
+/// Docker Hub as one of the mirrors, so that Docker tries it before the second entry.
+const HUB: &str = "https://registry-1.docker.io";
 
 /// Parses the text; an empty text is an empty object.
 pub(crate) fn read(text: &str) -> Result<Value, EditError> {
@@ -17,11 +20,24 @@ pub(crate) fn read(text: &str) -> Result<Value, EditError> {
 }
 
 /// Adds `mirror`, unless the text names it already.
-pub(crate) fn add(text: Option<&str>, mirror: &str) -> Result<String, EditError> {
+pub(crate) fn add(
+    text: Option<&str>,
+    mirror: &str,
+    lists_twice: bool,
+) -> Result<String, EditError> {
+    let (first, last) = if lists_twice {
+        (
+            format!("{mirror}{FIRST}"),
+            vec![HUB.to_owned(), mirror.to_owned()],
+        )
+    } else {
+        (mirror.to_owned(), Vec::new())
+    };
     let text = text.unwrap_or_default();
     if text.trim().is_empty() {
         // Docker treats an empty file like a missing one.
-        return Ok(format!("{{\n  \"{KEY}\": [\"{mirror}\"]\n}}\n"));
+        let all = [vec![first], last].concat().join("\", \"");
+        return Ok(format!("{{\n  \"{KEY}\": [\"{all}\"]\n}}\n"));
     }
     let mut expected = parse(text)?;
     let mirrors = mirrors(&expected)?;
@@ -31,16 +47,19 @@ pub(crate) fn add(text: Option<&str>, mirror: &str) -> Result<String, EditError>
     {
         return Ok(text.to_owned());
     }
-    let wanted = [vec![mirror.to_owned()], mirrors].concat();
-    expected[KEY] = wanted.into();
+    let wanted = [vec![first.clone()], mirrors, last.clone()].concat();
+    expected[KEY] = wanted.clone().into();
     let (root, object) = tree(text)?;
     match object.get(KEY).and_then(|property| property.array_value()) {
         Some(array) => {
-            array.insert(0, CstInputValue::String(mirror.to_owned()));
+            array.insert(0, CstInputValue::String(first));
+            for url in last {
+                array.append(CstInputValue::String(url));
+            }
         }
         None => {
-            let value = CstInputValue::Array(vec![CstInputValue::String(mirror.to_owned())]);
-            object.append(KEY, value);
+            let urls = wanted.into_iter().map(CstInputValue::String);
+            object.append(KEY, CstInputValue::Array(urls.collect()));
         }
     }
     checked(root.to_string(), &expected)
@@ -63,11 +82,18 @@ pub(crate) fn strip(text: &str, mirror: &str) -> Result<Option<String>, EditErro
         return Ok(Some(text.to_owned()));
     }
     let mut expected = parse(text)?;
-    let mut left = mirrors(&expected)?;
-    if !left.iter().any(|existing| is_same_mirror(existing, mirror)) {
+    let listed = mirrors(&expected)?;
+    let mut is_added = Vec::from_iter(listed.iter().map(|url| is_same_mirror(url, mirror)));
+    if !is_added.contains(&true) {
         return Ok(Some(text.to_owned()));
     }
-    left.retain(|existing| !is_same_mirror(existing, mirror));
+    if listed.contains(&format!("{mirror}{FIRST}"))
+        && let Some(hub) = listed.iter().rposition(|url| url == HUB)
+    {
+        is_added[hub] = true;
+    }
+    let left = listed.into_iter().zip(&is_added);
+    let left = Vec::from_iter(left.filter_map(|(url, is_added)| (!is_added).then_some(url)));
     let (root, object) = tree(text)?;
     if left.is_empty() {
         if let Some(object) = expected.as_object_mut() {
@@ -79,8 +105,9 @@ pub(crate) fn strip(text: &str, mirror: &str) -> Result<Option<String>, EditErro
     } else {
         expected[KEY] = left.into();
         let array = object.get(KEY).and_then(|property| property.array_value());
-        for element in array.iter().flat_map(CstArray::elements) {
-            if decoded(&element).is_some_and(|existing| is_same_mirror(&existing, mirror)) {
+        let elements = array.iter().flat_map(CstArray::elements);
+        for (element, is_added) in elements.zip(is_added) {
+            if is_added {
                 element.remove();
             }
         }
@@ -130,13 +157,9 @@ fn tree(text: &str) -> Result<(CstRootNode, CstObject), EditError> {
     Ok((root, object))
 }
 
-fn decoded(node: &CstNode) -> Option<String> {
-    node.as_string_lit()?.decoded_value().ok()
-}
-
-/// Docker appends a slash to the mirrors that it was given.
+/// Whether `existing` is any entry of the mirror.
 pub(crate) fn is_same_mirror(existing: &str, mirror: &str) -> bool {
-    existing.trim_end_matches('/') == mirror
+    plain_address(existing) == mirror
 }
 
 fn checked(text: String, expected: &Value) -> Result<String, EditError> {
@@ -156,7 +179,7 @@ mod tests {
     const MIRROR: &str = "http://127.0.0.1:7420";
 
     fn added(text: &str) -> String {
-        add(Some(text), MIRROR).unwrap()
+        add(Some(text), MIRROR, false).unwrap()
     }
 
     #[test]
@@ -247,7 +270,7 @@ mod tests {
             "{\"debug\": true,}",
             "\u{feff}{}",
         ] {
-            assert!(add(Some(text), MIRROR).is_err(), "{text}");
+            assert!(add(Some(text), MIRROR, false).is_err(), "{text}");
         }
     }
 }

@@ -151,14 +151,28 @@ fn registries() -> impl Strategy<Value = String> {
     )
 }
 
+fn added_tables() -> hosts::AddedTables {
+    let table = |path| hosts::table(&format!("{MIRROR}{path}"), &hosts::HostFields::default());
+    hosts::AddedTables {
+        before: table("/first"),
+        after: table(""),
+    }
+}
+
 proptest! {
     #[test]
-    fn daemon_json(text in daemon()) {
+    fn daemon_json(text in daemon(), twice in any::<bool>()) {
         let before: Value = serde_json::from_str(&text).unwrap();
-        let added = json::add(Some(&text), MIRROR).unwrap();
+        let added = json::add(Some(&text), MIRROR, twice).unwrap();
         let after: Value = serde_json::from_str(&added).unwrap();
-        prop_assert_eq!(&after["registry-mirrors"][0], MIRROR);
-        prop_assert_eq!(json::add(Some(&added), MIRROR).unwrap(), added.clone());
+        let listed = json::mirrors(&after).unwrap();
+        if twice {
+            prop_assert_eq!(&listed[0], &format!("{MIRROR}/first"));
+            prop_assert_eq!(&listed[listed.len() - 2..], ["https://registry-1.docker.io", MIRROR]);
+        } else {
+            prop_assert_eq!(&listed[0], MIRROR);
+        }
+        prop_assert_eq!(json::add(Some(&added), MIRROR, twice).unwrap(), added.clone());
         let left = json::strip(&added, MIRROR).unwrap();
         let mut left: Value = left.map_or(serde_json::json!({}), |left| serde_json::from_str(&left).unwrap());
         let mut before = before;
@@ -186,7 +200,7 @@ proptest! {
 
     #[test]
     fn hosts_toml(text in host_file()) {
-        let adopted = hosts::adopt(&text, MIRROR, &hosts::HostFields::default()).unwrap();
+        let adopted = hosts::adopt(&text, MIRROR, &added_tables()).unwrap();
         prop_assert!(hosts::names(&adopted, MIRROR).unwrap());
         prop_assert!(keeps_lines(&text, &adopted), "{}", adopted);
         prop_assert_eq!(hosts::strip(&adopted).unwrap(), text);
@@ -195,7 +209,7 @@ proptest! {
     #[test]
     fn registries_yaml(text in registries()) {
         // Files that cannot be edited safely are refused.
-        if let Ok(added) = yaml::add(&text, &["*".to_owned()], MIRROR, None) {
+        if let Ok(added) = yaml::add(&text, &yaml::only(MIRROR, &["*"]), MIRROR, None) {
             prop_assert_eq!(yaml::endpoints(&added, "*").unwrap(), [MIRROR]);
             prop_assert!(keeps_lines(&text, &added), "{}", added);
             let left = yaml::strip(&added).unwrap().unwrap_or_default();
@@ -216,7 +230,7 @@ fn mutated_files_are_refused_or_can_be_restored() {
         "unqualified-search-registries = [\"a\"]\n[[registry]]\nprefix = \"a\"\nlocation = \"a\"\n",
     ];
     darner_mutate::each_text("runtime-config-files", &good, |text| {
-        if let Ok(adopted) = hosts::adopt(text, MIRROR, &hosts::HostFields::default()) {
+        if let Ok(adopted) = hosts::adopt(text, MIRROR, &added_tables()) {
             assert!(hosts::names(&adopted, MIRROR).unwrap());
             assert!(hosts::strip(&adopted).is_ok(), "{adopted}");
         }
@@ -224,10 +238,10 @@ fn mutated_files_are_refused_or_can_be_restored() {
         {
             assert!(toml::unset(&edited).is_ok(), "{edited}");
         }
-        if let Ok(added) = json::add(Some(text), MIRROR) {
+        if let Ok(added) = json::add(Some(text), MIRROR, true) {
             assert!(json::strip(&added, MIRROR).is_ok(), "{added}");
         }
-        if let Ok(added) = yaml::add(text, &["*".to_owned()], MIRROR, None) {
+        if let Ok(added) = yaml::add(text, &yaml::only(MIRROR, &["*"]), MIRROR, None) {
             assert!(yaml::strip(&added).is_ok(), "{added}");
         }
     });

@@ -103,7 +103,7 @@ fn without_unmarked(text: &str) -> String {
 }
 
 /// The names in the header of a table.
-fn header(line: &str) -> Option<Vec<String>> {
+pub(super) fn header(line: &str) -> Option<Vec<String>> {
     let line = line.trim();
     if !line.starts_with('[') || line.starts_with("[[") {
         return None;

@@ -1,6 +1,7 @@
 //! `registries.yaml` of k3s and RKE2: adds the mirror as the endpoint of single registries, or of
 //! every registry.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -18,31 +19,33 @@ const CONFIGS: &str = "configs";
 const OUR_KEYS: [&str; 5] = [MIRRORS, CONFIGS, "endpoint", "tls", "ca_file"];
 const INDENT: &str = "  ";
 
-/// Adds `mirror` as the endpoint of `registries`. With TLS, `ca` is the file with its certificate
-/// authority.
+/// The endpoints of each registry, in order.
+pub(crate) type RegistryEndpoints = BTreeMap<String, Vec<String>>;
+
+/// Adds the endpoints of `registries`. With TLS, `ca` is the file with the certificate authority of `mirror`.
 pub(crate) fn add(
     text: &str,
-    registries: &[String],
+    registries: &RegistryEndpoints,
     mirror: &str,
     ca: Option<&Path>,
 ) -> Result<String, EditError> {
-    let endpoint = entry("endpoint", json!([mirror]));
-    let mut edited = put(text, MIRRORS, registries, &endpoint)?;
+    let entries = registries.iter();
+    let entries = entries.map(|(name, urls)| (name.clone(), entry("endpoint", json!(urls))));
+    let mut edited = put(text, MIRRORS, entries)?;
     if let Some(ca) = ca {
         let host = mirror.trim_start_matches("https://").to_owned();
         let trusted = json!({ "ca_file": ca.display().to_string() });
-        edited = put(&edited, CONFIGS, &[host], &entry("tls", trusted))?;
+        edited = put(&edited, CONFIGS, [(host, entry("tls", trusted))])?;
     }
     check(&edited, text, registries, mirror, ca)?;
     Ok(edited)
 }
 
-/// Adds `settings` for each name in the mapping `section`. An entry that exists must be empty.
+/// Adds the settings for each name to the mapping `section`. An entry that exists must be empty.
 fn put(
     text: &str,
     section: &str,
-    names: &[String],
-    settings: &Map<String, Value>,
+    entries: impl IntoIterator<Item = (String, Map<String, Value>)>,
 ) -> Result<String, EditError> {
     let document = parse(text)?;
     let top = document.as_ref();
@@ -51,28 +54,28 @@ fn put(
     }
     let existing = top.and_then(|top| top.data.as_mapping_get(section));
     let (mut empty, mut new) = (Vec::new(), Map::new());
-    for name in names {
-        match existing.and_then(|existing| existing.data.as_mapping_get(name)) {
+    for (name, settings) in entries {
+        match existing.and_then(|existing| existing.data.as_mapping_get(&name)) {
             None => {
-                new.insert(name.clone(), settings.clone().into());
+                new.insert(name, settings.into());
             }
             Some(value) if !is_bare(value) => {
-                let settings = entry(name, settings.clone().into());
+                let settings = entry(&name, settings.into());
                 return Err(EditError::shape(format!(
                     "it has an entry for {name:?} in {section} already; add this to it by hand, before \
                      what is there:\n{}",
                     lines(&settings)
                 )));
             }
-            Some(_) => empty.push(name),
+            Some(_) => empty.push((name, settings)),
         }
     }
     let mut edited = text.to_owned();
     if !new.is_empty() {
         edited = insert(&edited, &[section], new)?;
     }
-    for name in empty {
-        edited = insert(&edited, &[section, name], settings.clone())?;
+    for (name, settings) in empty {
+        edited = insert(&edited, &[section, &name], settings)?;
     }
     Ok(edited)
 }
@@ -309,13 +312,13 @@ fn parse(text: &str) -> Result<Option<MarkedYaml<'_>>, EditError> {
 fn check(
     edited: &str,
     text: &str,
-    registries: &[String],
+    registries: &RegistryEndpoints,
     mirror: &str,
     ca: Option<&Path>,
 ) -> Result<(), EditError> {
     let plain = |text: &str| Yaml::load_from_str(text).map_err(|_| unsafe_to_edit());
-    let added = registries.iter().all(|registry| {
-        endpoints(edited, registry).is_ok_and(|existing| existing == [mirror.to_owned()])
+    let added = registries.iter().all(|(registry, urls)| {
+        endpoints(edited, registry).is_ok_and(|existing| existing == *urls)
     });
     let trusted = ca.is_none_or(|ca| trusts(edited, mirror, ca));
     let (before, after) = (plain(text)?, plain(edited)?);
@@ -348,6 +351,13 @@ fn unsafe_to_edit() -> EditError {
     EditError::shape("it is written in a way that cannot be edited safely")
 }
 
+/// `url` as the only endpoint of each of `registries`.
+#[cfg(test)]
+pub(crate) fn only(url: &str, registries: &[&str]) -> RegistryEndpoints {
+    let entry = |name: &&str| ((*name).to_owned(), vec![url.to_owned()]);
+    registries.iter().map(entry).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -355,7 +365,7 @@ mod tests {
     const MIRROR: &str = "http://127.0.0.1:7420";
 
     fn every(text: &str) -> Result<String, EditError> {
-        add(text, &[EVERY.to_owned()], MIRROR, None)
+        add(text, &only(MIRROR, &[EVERY]), MIRROR, None)
     }
 
     #[test]
@@ -389,7 +399,7 @@ mod tests {
             "mirrors:\n  a.example:\n    endpoint: [ \"https://b.example\" ]\n",
             "# theirs\nconfigs:\n    a.example:\n        auth: {username: u}\nother: 1\n",
         ] {
-            let every = [EVERY.to_owned()];
+            let every = only(secured, &[EVERY]);
             let added = add(text, &every, secured, Some(ca));
             let added = added.unwrap_or_else(|error| panic!("{text}: {error}"));
             assert!(trusts(&added, secured, ca), "{added}");
@@ -398,15 +408,15 @@ mod tests {
             assert_eq!(strip(&added).unwrap().unwrap_or_default(), text);
         }
         let taken = "configs:\n  \"127.0.0.1:7420\":\n    tls: {}\n";
-        assert!(add(taken, &[EVERY.to_owned()], secured, Some(ca)).is_err());
+        assert!(add(taken, &only(secured, &[EVERY]), secured, Some(ca)).is_err());
     }
 
     #[test]
     fn a_new_file_and_several_registries() {
-        let two = ["docker.io".to_owned(), "ghcr.io".to_owned()];
+        let two = only(MIRROR, &["docker.io", "ghcr.io"]);
         for text in ["", "# only a note\n", "configs: {a: {}}"] {
             let added = add(text, &two, MIRROR, None).unwrap();
-            for registry in &two {
+            for registry in two.keys() {
                 assert_eq!(endpoints(&added, registry).unwrap(), [MIRROR], "{added}");
             }
         }

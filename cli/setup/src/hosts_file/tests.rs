@@ -8,7 +8,7 @@ use crate::tests::{MIRROR, Sandbox};
 const CERTS: &str = "/etc/containerd/certs.d";
 const EVERY: &str = "/etc/containerd/certs.d/_default/hosts.toml";
 const GHCR: &str = "/etc/containerd/certs.d/ghcr.io/hosts.toml";
-const CACHE: &str = "[host.\"https://cache.example\"]\nca = \"cache.pem\"\n";
+const CACHE: &str = "[host.\"https://cache.example\"]\n  ca = \"cache.pem\"\n";
 /// No mirror answers there.
 const STOPPED: &str = "http://127.0.0.1:1";
 
@@ -62,8 +62,9 @@ async fn containerd_is_pointed_at_the_mirror_and_a_second_run_changes_nothing() 
                 .unwrap()
                 .ends_with("hosts.toml: written")
         );
-        let table = format!("[host.\"{mirror}\"]\n  capabilities = [\"pull\", \"resolve\"]\n");
-        assert_eq!(node.read(EVERY), format!("{HEADING}{table}"));
+        let fields = "  capabilities = [\"pull\", \"resolve\"]\n  dial_timeout = \"10s\"\n";
+        let tables = format!("[host.\"{mirror}/redirect\"]\n{fields}[host.\"{mirror}\"]\n{fields}");
+        assert_eq!(node.read(EVERY), format!("{HEADING}{tables}"));
         let written = fs::metadata(node.path(EVERY)).unwrap();
         assert_eq!(written.mode() & 0o777, 0o644);
         assert!(
@@ -196,7 +197,7 @@ async fn a_file_is_adopted_until_it_names_another_host() {
             text.find(mirror).unwrap() < text.find("a.pem").unwrap(),
             "{text}"
         );
-        assert_eq!(text.matches("127.0.0.1").count(), 1, "{text}");
+        assert_eq!(text.matches("127.0.0.1").count(), 2, "{text}");
     }
     let command = command(&node, STOPPED, true);
     let adopted = node.read(GHCR);
@@ -248,6 +249,65 @@ async fn files_that_cannot_be_repeated_are_not_hidden() {
             .await
             .unwrap();
         assert!(output.contains(&format!("would hide {second}")), "{output}");
+        assert_eq!(node.snapshot(), before);
+    }
+}
+
+#[tokio::test]
+async fn the_mirror_resolves_no_tags_where_containerd_has_a_login_that_may_change_them() {
+    let table = "[plugins.'io.containerd.grpc.v1.cri'.registry";
+    let logins = [
+        "nexus.test:8443",
+        "own.test",
+        "same.test",
+        "registry-1.docker.io",
+        "ghcr.io",
+    ];
+    let logins = logins.map(|host| format!("{table}.configs.'{host}'.auth]\nusername = 'u'\n"));
+    let older = format!("{table}.auths.'https://older.test']\nusername = 'u'\n");
+    let file = |registry| format!("{CERTS}/{registry}/hosts.toml");
+    let node = node("", &[(&file("own.test"), "[host.'own.test']\n")]);
+    let without = node.read(CONFIG);
+    // As the init container copies it.
+    let copy = containerd::redacted_config(&format!("{without}{}{older}", logins.concat()));
+    node.write(CONFIG, &copy.unwrap());
+    let upstreams = async |_: &SetupOptions| {
+        vec![MirrorUpstream {
+            name: "same.test".to_owned(),
+            endpoints: Vec::new(),
+            is_same_for_all: true,
+        }]
+    };
+    let command = default_command(&node);
+    for _ in 0..2 {
+        command.run(upstreams).await.unwrap();
+        let registries = ["_default", "nexus.test:8443", "older.test", "own.test"];
+        assert_eq!(
+            HostRoot::new(node.path("/")).list(Path::new(CERTS)),
+            registries
+        );
+        for registry in &registries[1..] {
+            let text = node.read(&file(registry));
+            assert!(
+                text.contains("/digests") && text.matches(MIRROR).count() == 1,
+                "{text}"
+            );
+        }
+    }
+    node.write(CONFIG, &without);
+    command.run(upstreams).await.unwrap();
+    assert!(!node.path(&file("older.test")).exists());
+    assert!(node.read(&file("own.test")).contains("/first"));
+}
+
+#[tokio::test]
+async fn a_login_adds_no_file_beside_a_default_one_that_darner_leaves_alone() {
+    for theirs in [CACHE, &hosts::table(MIRROR, &HostFields::default())] {
+        let node = node("", &[(EVERY, theirs)]);
+        let login = "[plugins.'io.containerd.grpc.v1.cri'.registry.configs.'nexus.test'.auth]";
+        node.write(CONFIG, &(node.read(CONFIG) + login));
+        let before = node.snapshot();
+        default_command(&node).run(no_upstreams).await.unwrap();
         assert_eq!(node.snapshot(), before);
     }
 }

@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
+use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 
 use crate::bypass::NodeBypass;
@@ -82,9 +83,18 @@ pub(super) fn targets(
     };
     // The hosts.toml files refer to it.
     let ca = options.ca_in(&hosts_dir);
+    let mut logins = settings.logins();
+    // Only the CRI plugin uses them.
+    logins.retain(|_| !settings.is_cri_disabled());
+    let resolved_directly = logins.iter().filter(|it| options.login_may_change_tags(it));
+    targets.notes.extend(resolved_directly.map(|host| format!(
+        "{CONFIG} has a login for {host}, which containerd gives to no mirror. So containerd resolves those tags itself, also \
+         in an outage, and private layers bypass the mirror; use imagePullSecrets instead"
+    )));
     let planner = HostFilePlanner {
         view,
         options,
+        logins: &logins,
         hosts_dir: &hosts_dir,
         later: &[],
         heading: &format!("{OURS}`, which overwrites changes; `darner teardown` removes it.\n"),
@@ -120,6 +130,12 @@ pub(crate) fn config_path(host: &HostRoot, config: &Path) -> Vec<HostsRoot> {
         .into_iter()
         .map(|path| HostsRoot::new(host, path))
         .collect()
+}
+
+/// The hosts for which the settings in `config` have a login.
+pub(crate) fn logins(host: &HostRoot, config: &Path) -> Vec<RegistryName> {
+    let settings = ContainerdSettings::read_from(config, host, None, |path| Ok(host.text(path)));
+    settings.map(|it| it.logins()).unwrap_or_default()
 }
 
 /// `config` and the files that it imports, up to the first invalid one.
@@ -393,6 +409,7 @@ fn obstacle_to_adoption(
         hosts_dir,
         later: &[],
         heading: "",
+        logins: &[],
         fields: hosts::HostFields::default(),
     };
     let mut left = planner.plan().left.into_iter();

@@ -13,6 +13,7 @@ use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
 use crate::host::HostRoot;
+use crate::mirror_entries::FIRST_ELEMENT;
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use policy::{SignaturePolicy, Signatures};
@@ -174,7 +175,7 @@ impl ContainersSettings {
         for (name, insecure) in new {
             text.push_str(&table(name, *insecure));
             text.push('\n');
-            text.push_str(&mirror(name, options));
+            text.push_str(&mirrors(name, *insecure, options));
             let port = format!("{name}:{HTTPS}");
             let has_port = name.parse().is_ok_and(|name: RegistryName| name.has_port());
             let is_named = has_port || new.iter().any(|(other, _)| *other == port);
@@ -208,14 +209,14 @@ impl Obstacle<'_> {
         } else if table.prefix == name {
             format!(
                 "{name} has a table in {file} already and does not use the mirror; add this to it:\n{}",
-                mirror(name, options)
+                mirror(&location(name, options), options.ca.is_none())
             )
         } else {
             format!(
                 "{name} is covered by the table for {} in {file}, which a table of its own would override, and does \
                  not use the mirror; to change that, copy that table for {name}, and add this to it:\n{}",
                 table.prefix,
-                mirror(name, options)
+                mirror(&location(name, options), options.ca.is_none())
             )
         }
     }
@@ -226,12 +227,20 @@ fn table(name: &str, insecure: bool) -> String {
     format!("\n[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{insecure}")
 }
 
-fn mirror(name: &str, options: &SetupOptions) -> String {
-    let insecure = match options.ca {
-        Some(_) => "",
-        None => "insecure = true\n",
-    };
-    let location = location(name, options);
+/// The mirror's two entries, with the registry between them for tags.
+///
+/// These programs stay with the host that gave them the first manifest, and look up signatures there by tag. So a pull by
+/// digest begins at the second entry, which serves held signatures.
+fn mirrors(name: &str, is_insecure: bool, options: &SetupOptions) -> String {
+    const FOR_TAGS: &str = "pull-from-mirror = \"tag-only\"\n";
+    let (second, is_plain) = (location(name, options), options.ca.is_none());
+    let first = mirror(&format!("{second}/{FIRST_ELEMENT}"), is_plain);
+    let (registry, second) = (mirror(name, is_insecure), mirror(&second, is_plain));
+    format!("{first}{FOR_TAGS}{registry}{FOR_TAGS}{second}")
+}
+
+fn mirror(location: &str, is_insecure: bool) -> String {
+    let insecure = if is_insecure { "insecure = true\n" } else { "" };
     format!("[[registry.mirror]]\nlocation = \"{location}\"\n{insecure}")
 }
 
@@ -283,7 +292,7 @@ pub(crate) fn outdated(view: HostView<'_>) -> Vec<String> {
             Err(_) => true,
         };
         !insecure.is_ok_and(|insecure| insecure == table.insecure)
-            || table.mirrors.iter().any(lacks_signatures)
+            || table.mirrors.last().is_some_and(lacks_signatures)
     });
     outdated.map(|table| table.prefix).collect()
 }

@@ -21,9 +21,9 @@ use crate::edit::{EditError, json, line_endings};
 use crate::host::{FileState, HostError, HostRoot, ProgramVersion};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, FilePlan, HostView, PlanError, PlannedChange, RuntimePlan, TargetFile};
-use crate::runtimes::containerd::host_list::root_of;
+use crate::runtimes::containerd::host_list::{host_of, root_of};
 use host_files::HostFile;
-use settings::{DockerSettings, host_of};
+use settings::DockerSettings;
 pub(crate) use unpacking::{download_slots, unpacking_obstacle};
 
 mod host_files;
@@ -166,7 +166,10 @@ pub(super) fn targets(
         // Last, because it must not apply without the hosts.toml.
         targets.files.push(TargetFile {
             path: PathBuf::from(FILE),
-            edit: Edit::DaemonJson,
+            edit: Edit::DaemonJson {
+                // Earlier versions do not start if a mirror's URL has a path.
+                lists_twice: version.is_some_and(|version| version.is_at_least(25, 0)),
+            },
         });
     }
     if !targets.files.is_empty() {

@@ -11,8 +11,10 @@ use darner_service::config::KNOWN;
 
 use crate::edit::{EditError, yaml};
 use crate::host::{HostRoot, ProgramVersion};
+use crate::mirror_entries::{DIGESTS, FIRST, REDIRECT, plain_address};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
+use crate::runtimes::containerd::host_list::default_url;
 
 pub(crate) const DIRECTORIES: [&str; 2] = ["/etc/rancher/k3s", "/etc/rancher/rke2"];
 pub(crate) const FILE: &str = "registries.yaml";
@@ -99,7 +101,7 @@ pub(super) fn targets(
             let ca_path = ca.as_ref().map(|target| target.path.clone());
             // The other file refers to it.
             targets.files.extend(ca);
-            let edit = Edit::RegistriesYaml(file.missing, ca_path);
+            let edit = Edit::RegistriesYaml(file.endpoints(options), ca_path);
             targets.files.push(TargetFile { path, edit });
         }
     }
@@ -141,7 +143,9 @@ impl RegistriesYaml {
         let bare = yaml::bare(text)?;
         let has_mirror = |name: &String| {
             let endpoints = yaml::endpoints(text, name).unwrap_or_default();
-            endpoints.first() == Some(&options.mirror)
+            endpoints
+                .first()
+                .is_some_and(|url| plain_address(url) == options.mirror)
         };
         let mut configured = yaml::configured(text)?;
         let configures_every = configured.iter().any(|name| name == yaml::EVERY);
@@ -185,6 +189,31 @@ impl RegistriesYaml {
         })
     }
 
+    /// The mirror's entries. k3s appends no `/v2` to a path, gives each endpoint the TLS settings of its host, and ends with the
+    /// registry itself.
+    fn endpoints(&self, options: &SetupOptions) -> yaml::RegistryEndpoints {
+        let mirror = &options.mirror;
+        let entries = self.missing.iter().map(|name| {
+            let resolves_itself = self.with_credentials.contains(name)
+                && name
+                    .parse()
+                    .is_ok_and(|it| options.login_may_change_tags(&it));
+            let urls = if name == yaml::EVERY {
+                vec![format!("{mirror}{REDIRECT}/v2"), mirror.clone()]
+            } else if resolves_itself {
+                vec![format!("{mirror}{DIGESTS}/v2")]
+            } else {
+                vec![
+                    format!("{mirror}{FIRST}/v2"),
+                    default_url(name),
+                    mirror.clone(),
+                ]
+            };
+            (name.clone(), urls)
+        });
+        entries.collect()
+    }
+
     fn incompatibility(&self, path: &Path) -> Option<String> {
         let why = "has credentials or TLS settings for every registry (\"*\" in `configs`), which are lost for \
                    each registry that has a mirror";
@@ -223,8 +252,8 @@ impl RegistriesYaml {
         }
         if !self.with_credentials.is_empty() {
             notes.push(format!(
-                "the credentials in {path} never reach a mirror, so private images of {} bypass it; give their pods \
-                 a pull secret instead",
+                "the credentials in {path} never reach a mirror, so private images of {} bypass it, and an outage \
+                 may stop their public tags too; give their pods a pull secret instead",
                 self.with_credentials.join(", ")
             ));
         }

@@ -4,6 +4,8 @@ use darner_proto::name::RegistryName;
 
 use super::fixtures::{EVERYTHING, Files, WITH_HOSTS};
 use super::*;
+use crate::edit::hosts::AddedTables;
+use crate::plan::{Edit, OURS, TargetFile};
 
 const HUB: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
 const EVERY: &str = "/etc/containerd/certs.d/_default/hosts.toml";
@@ -101,4 +103,39 @@ async fn named_registry_is_added_to_the_defaults() {
         unmirrored(&sandbox, &named, &names),
         ["quay.io", "registry.example"]
     );
+}
+
+#[tokio::test]
+async fn files_with_one_entry_get_two_and_are_restored() {
+    let sandbox = Sandbox::new(WITH_DIRECTORIES);
+    let before = sandbox.snapshot();
+    let table = format!("[host.\"{MIRROR}\"]\n  capabilities = [\"pull\", \"resolve\"]\n");
+    let target = |path: &str, edit| TargetFile {
+        path: path.into(),
+        edit,
+    };
+    let added = AddedTables {
+        before: table.clone(),
+        after: String::new(),
+    };
+    let targets = [
+        target(HUB, Edit::Hosts(added)),
+        target(EVERY, Edit::Own(format!("{OURS}`\n{table}"))),
+    ];
+    let mut editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
+    let plan = editor.view().plan("containerd", &targets, MIRROR).unwrap();
+    editor.begin(&plan).unwrap();
+    editor.commit(&plan).unwrap();
+    editor.close().unwrap();
+
+    sandbox.set_up(&options(&[])).await.unwrap();
+    for (file, first) in [(HUB, "/first"), (EVERY, "/redirect")] {
+        let text = sandbox.read(file);
+        assert!(
+            text.contains(first) && text.matches(MIRROR).count() == 2,
+            "{text}"
+        );
+    }
+    sandbox.tear_down().unwrap();
+    assert_eq!(sandbox.snapshot(), before);
 }

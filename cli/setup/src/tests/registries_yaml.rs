@@ -5,32 +5,47 @@ use super::super::edit::yaml;
 use super::*;
 
 const FILE: &str = "/etc/rancher/k3s/registries.yaml";
+const REDIRECT: &str = "http://127.0.0.1:7420/redirect/v2";
+const FIRST: &str = "http://127.0.0.1:7420/first/v2";
+const DIGESTS: &str = "http://127.0.0.1:7420/digests/v2";
 
 /// The text of a file, and the directories of hosts.toml files that k3s creates for it after `setup`,
 /// each with its first endpoint. containerd uses `_default` only for registries without a
 /// directory.
 const SAMPLES: &[(&str, &[(&str, &str)])] = &[
-    ("", &[("_default", MIRROR)]),
+    ("", &[("_default", REDIRECT)]),
     (
         "configs:\n  a.test:\n    auth: {username: u}\n  b.test:\n    tls: {ca_file: /b}\n  c.test: {}\n",
-        &[("_default", MIRROR), ("a.test", MIRROR), ("b.test", MIRROR)],
+        &[
+            ("_default", REDIRECT),
+            ("a.test", DIGESTS),
+            ("b.test", FIRST),
+        ],
     ),
     (
         "mirrors:\n  a.test:\n  b.test:\nconfigs:\n  a.test:\n    auth: {username: u}\n",
-        &[("_default", MIRROR), ("a.test", MIRROR), ("b.test", MIRROR)],
+        &[
+            ("_default", REDIRECT),
+            ("a.test", DIGESTS),
+            ("b.test", FIRST),
+        ],
     ),
     (
         "mirrors:\n  a.test:\n    endpoint: [https://b.test]\nconfigs:\n  b.test:\n    auth: {username: u}\n",
         &[
-            ("_default", MIRROR),
+            ("_default", REDIRECT),
             ("a.test", "https://b.test"),
-            ("b.test", MIRROR),
+            ("b.test", DIGESTS),
         ],
     ),
-    ("\"mirrors\":\n  \"*\":\n", &[("_default", MIRROR)]),
+    (
+        "configs:\n  ghcr.io:\n    auth: {username: u}\n",
+        &[("_default", REDIRECT), ("ghcr.io", FIRST)],
+    ),
+    ("\"mirrors\":\n  \"*\":\n", &[("_default", REDIRECT)]),
     (
         r#"{"configs":{"a.test":{"auth":{"username":"u"}}},"mirrors":{"*":{}}}"#,
-        &[("_default", MIRROR), ("a.test", MIRROR)],
+        &[("_default", REDIRECT), ("a.test", DIGESTS)],
     ),
 ];
 
@@ -87,7 +102,7 @@ async fn registries_with_settings_are_named_and_the_others_are_not() {
     let text = format!(
         "{text}  b.test:\n    auth: {{username: u}}\nmirrors:\n  b.test: {{endpoint: [https://c.test]}}\n"
     );
-    let earlier = yaml::add(&text, &["*".to_owned()], MIRROR, None).unwrap();
+    let earlier = yaml::add(&text, &yaml::only(MIRROR, &["*"]), MIRROR, None).unwrap();
     assert_eq!(
         crate::runtimes::k3s::bypassing(&earlier, "127.0.0.1:7420"),
         ["a.test"]
@@ -168,9 +183,14 @@ async fn no_registry_is_shared_with_other_nodes_that_was_not() {
             names.sort();
             assert_eq!(names, asked, "{edited}");
             for name in names {
+                let expected = match name.as_str() {
+                    "*" => &[REDIRECT, MIRROR][..],
+                    "ghcr.io" => &[FIRST, "https://ghcr.io", MIRROR],
+                    _ => &[DIGESTS],
+                };
                 assert_eq!(
                     yaml::endpoints(&edited, &name).unwrap(),
-                    [MIRROR],
+                    expected,
                     "{edited}"
                 );
             }

@@ -3,6 +3,8 @@
 //! The mirror comes first, and all else stays: the hosts that are asked, their order, and what is trusted. A new file hides
 //! what applied to its registries before, so it repeats that. Where the mirror would go around a host, it is left out.
 //!
+//! A registry with a login in containerd's settings gets a directory of its own, with the entry [`DIGESTS`].
+//!
 //! A `hosts.toml` is not adopted if it has headers or a host with only one of `pull` and `resolve`, or if it is in
 //! `_default` and names other hosts. containerd 1.x ignores a file without a `[host]` table, so adoption puts its `server`
 //! and `ca` into effect. Such a file is not adopted with `skip_verify`, or beside certificates that it does not name.
@@ -12,13 +14,15 @@
 
 use std::path::Path;
 
+use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 
 use super::HOSTS_FILE;
 use super::host_directories::{HostsRoot, RegistryDirectory, in_effect};
 use super::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
-use crate::edit::hosts::{self, HostFields};
+use crate::edit::hosts::{self, AddedTables, HostFields};
 use crate::file_kind::FileKind;
+use crate::mirror_entries::DIGESTS;
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, HostView, TargetFile};
 use crate::step::partial;
@@ -37,6 +41,8 @@ pub(crate) struct HostFilePlanner<'a> {
     /// The first lines of a new file.
     pub(crate) heading: &'a str,
     pub(crate) fields: HostFields,
+    /// The hosts for which containerd's settings have a login.
+    pub(crate) logins: &'a [RegistryName],
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +68,7 @@ impl HostFilePlanner<'_> {
         } else {
             let own = theirs.iter().filter(|it| !it.is_default());
             own.map(|it| it.registry.as_str())
+                .chain(self.logins_under_default(&root, &theirs))
                 .chain([DEFAULT_DIRECTORY])
                 .collect()
         };
@@ -76,7 +83,7 @@ impl HostFilePlanner<'_> {
             let planned = match (source, hidden.clone().filter(|_| place.is_default())) {
                 (Some(source), _) if source.path == place.path => self.in_place(&place),
                 (_, Some(hidden)) => Err(hidden),
-                (None, None) => Ok(self.with_mirror(&HostList::default())),
+                (None, None) => Ok(self.with_mirror(&place, &HostList::default())),
                 (Some(source), None) => self
                     .copy(source, &place, &mut plan)
                     .inspect_err(|why| hidden = Some(why.clone())),
@@ -90,6 +97,27 @@ impl HostFilePlanner<'_> {
             }
         }
         plan
+    }
+
+    fn logins_that_may_change_tags(&self) -> impl Iterator<Item = &str> {
+        let logins = self.logins.iter();
+        logins
+            .filter(|it| self.options.login_may_change_tags(it))
+            .map(RegistryName::as_str)
+    }
+
+    /// The registries with such a login that would use darner's entries in `_default`.
+    fn logins_under_default(&self, root: &HostsRoot, theirs: &[RegistryDirectory]) -> Vec<&str> {
+        let find = |name: &str| theirs.iter().find(|it| it.registry == name);
+        let place = root.directory_of(DEFAULT_DIRECTORY);
+        let is_left_alone = find(DEFAULT_DIRECTORY).is_some_and(|it| it.path == place.path)
+            && !self
+                .in_place(&place)
+                .is_ok_and(|edit| edit != Edit::Hosts(AddedTables::default()));
+        let logins = self.logins_that_may_change_tags();
+        logins
+            .filter(|it| !is_left_alone && find(it).is_none())
+            .collect()
     }
 
     /// Whether the user has asked for this directory's registry by name, or for all registries.
@@ -141,7 +169,7 @@ impl HostFilePlanner<'_> {
         let Some(text) = self.view.base_text(&place.file()).map_err(unusable)? else {
             let is_empty = beside == HostList::default();
             return if self.is_wanted(place) || (!is_empty && (may_adopt("") || entry.is_some())) {
-                Ok(self.with_mirror(&beside))
+                Ok(self.with_mirror(place, &beside))
             } else if is_empty {
                 Err(Obstacle::Empty)
             } else {
@@ -151,20 +179,18 @@ impl HostFilePlanner<'_> {
         // A pod keeps no journal, so its lines are still in the text.
         let theirs = hosts::strip(&text).map_err(unusable)?;
         if hosts::names(&theirs, mirror) == Ok(true) {
-            return Ok(Edit::Hosts(self.fields.clone()));
+            return Ok(Edit::Hosts(AddedTables::default()));
         }
         let was_adopted = entry.is_some_and(|entry| entry.kind == FileKind::Hosts)
             || hosts::names(&text, mirror) == Ok(true);
         if !may_adopt(&theirs) && !was_adopted {
             return Err(Obstacle::Foreign);
         }
-        HostList::parse(&theirs).map_err(unusable)?.admits_mirror(
-            &place.registry,
-            &beside,
-            upstreams,
-        )?;
-        hosts::adopt(&theirs, mirror, &self.fields).map_err(unusable)?;
-        Ok(Edit::Hosts(self.fields.clone()))
+        let list = HostList::parse(&theirs).map_err(unusable)?;
+        list.admits_mirror(&place.registry, &beside, upstreams)?;
+        let added = self.tables(place, &list);
+        hosts::adopt(&theirs, mirror, &added).map_err(unusable)?;
+        Ok(Edit::Hosts(added))
     }
 
     /// A file for `place` that repeats `source`. If the mirror cannot come first in it, `plan` gets the reason.
@@ -184,17 +210,19 @@ impl HostFilePlanner<'_> {
             .map_err(|_| hides("cannot be read from here"))?;
         let beside = source.certificates();
         let Some(text) = text.filter(|text| !text.is_empty()) else {
-            return Ok(self.with_mirror(&beside.moved_from(&source.path)));
+            return Ok(self.with_mirror(place, &beside.moved_from(&source.path)));
         };
+        let invalid = |_| hides("has an invalid hosts.toml");
+        let text = hosts::strip(&text).map_err(invalid)?;
         let list = HostList::parse(&text)
-            .map_err(|_| hides("has an invalid hosts.toml"))?
+            .map_err(invalid)?
             .moved_from(&source.path);
         if list.has_headers() {
             return Err(hides("has headers that may be secret"));
         }
         if hosts::names(&text, &self.options.mirror) != Ok(true) {
             match list.admits_mirror(&place.registry, &beside, &self.options.upstreams) {
-                Ok(()) => return Ok(self.with_mirror(&list)),
+                Ok(()) => return Ok(self.with_mirror(place, &list)),
                 Err(_) if !list.has_tables() && beside != HostList::default() => {
                     return Err(hides(
                         "has certificates beside a hosts.toml without a [host] table",
@@ -203,12 +231,24 @@ impl HostFilePlanner<'_> {
                 Err(obstacle) => plan.left.push((place.clone(), obstacle)),
             }
         }
-        Ok(Edit::Own(format!("{}{}", self.heading, list.text(""))))
+        Ok(Edit::Own(format!("{}{}", self.heading, list.text())))
     }
 
-    fn with_mirror(&self, list: &HostList) -> Edit {
-        let table = hosts::table(&self.options.mirror, &self.fields);
-        Edit::Own(format!("{}{}", self.heading, list.text(&table)))
+    fn with_mirror(&self, place: &RegistryDirectory, list: &HostList) -> Edit {
+        let added = self.tables(place, list);
+        Edit::Own(format!("{}{}", self.heading, list.text_with(&added)))
+    }
+
+    fn tables(&self, place: &RegistryDirectory, list: &HostList) -> AddedTables {
+        let (registry, mirror) = (&place.registry, &self.options.mirror);
+        let mut logins = self.logins_that_may_change_tags();
+        if !place.is_default() && logins.any(|host| list.asks(registry, host)) {
+            return AddedTables {
+                before: hosts::table(&format!("{mirror}{DIGESTS}"), &self.fields),
+                after: String::new(),
+            };
+        }
+        list.mirror_tables(registry, mirror, &self.fields)
     }
 }
 

@@ -2,6 +2,7 @@
 //! certificates. This follows containerd's `remotes/docker/config/hosts.go`. Pure.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use reqwest::Url;
@@ -9,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use toml::{Spanned, Table, Value};
 
 use crate::edit::EditError;
+use crate::edit::hosts::{self, AddedTables, DIAL_TIMEOUT, HostFields};
+use crate::mirror_entries::{FIRST, REDIRECT};
 use crate::options::MirrorUpstream;
 
 /// The directory for all registries without a directory of their own.
@@ -166,7 +169,7 @@ impl HostList {
     pub(crate) fn is_plain(&self, registry: &str) -> bool {
         let itself = root_of(own_host(registry), false);
         self.hosts().all(|(url, entry)| {
-            let root = url.map(|url| root_of(url, entry.override_path == Some(true)));
+            let root = url.map(|url| entry.root(url));
             root.is_none_or(|root| root == itself)
                 && entry.client.is_none()
                 && entry.skip_verify != Some(true)
@@ -210,10 +213,7 @@ impl HostList {
             if pulls != resolves || (pulls && entry.has_headers()) {
                 return Err(Obstacle::Restricted);
             }
-            let root = url.map_or_else(
-                || itself.clone(),
-                |url| root_of(url, entry.override_path == Some(true)),
-            );
+            let root = url.map_or_else(|| itself.clone(), |url| entry.root(url));
             if pulls && !asked.contains(&root) {
                 asked.push(root);
             }
@@ -265,25 +265,99 @@ impl HostList {
         self
     }
 
-    /// The text of a hosts.toml with the tables `first` before these hosts.
-    pub(crate) fn text(&self, first: &str) -> String {
+    /// Whether containerd asks `host` for images of `registry`.
+    pub(crate) fn asks(&self, registry: &str, host: &str) -> bool {
+        let mut urls = self
+            .hosts()
+            .map(|(url, _)| url.unwrap_or(own_host(registry)));
+        urls.any(|url| host_of(url) == host)
+    }
+
+    /// The mirror's two entries for the directory of `registry`.
+    ///
+    /// containerd follows a redirect with the first entry's settings, so without the certificates in `_default`. That entry
+    /// must not name them: on plain HTTP, it would make containerd fall back to plain HTTP for the registry too.
+    pub(crate) fn mirror_tables(
+        &self,
+        registry: &str,
+        mirror: &str,
+        fields: &HostFields,
+    ) -> AddedTables {
+        let entry = |path| hosts::table(&format!("{mirror}{path}"), fields);
+        if registry == DEFAULT_DIRECTORY {
+            return AddedTables {
+                before: entry(REDIRECT) + &entry(""),
+                after: String::new(),
+            };
+        }
+        AddedTables {
+            before: entry(FIRST),
+            after: self.server_table(registry).unwrap_or_default() + &entry(""),
+        }
+    }
+
+    /// containerd asks `server` after all tables, so this table repeats it before the mirror's second entry. `None` if it serves
+    /// no pulls, or has such a table.
+    fn server_table(&self, registry: &str) -> Option<String> {
+        let mut entry = HostEntry {
+            capabilities: Some(vec!["pull".to_owned(), "resolve".to_owned()]),
+            ..self.last.clone()
+        };
+        entry
+            .dial_timeout
+            .get_or_insert_with(|| DIAL_TIMEOUT.to_owned());
+        let mut url = match &self.server {
+            Some(_) if !self.last.can("resolve") => return None,
+            Some(server) => server.clone(),
+            None => {
+                // containerd checks no certificate on loopback.
+                if is_loopback(registry) && !registry.ends_with(":80") {
+                    entry.skip_verify = Some(true);
+                }
+                entry.override_path = None;
+                default_url(registry)
+            }
+        };
+        let tables = self.tables.as_deref().unwrap_or_default();
+        let is_same = |(other, theirs): &(String, HostEntry)| {
+            theirs.root(other) == entry.root(&url)
+                && theirs.can("resolve")
+                && theirs.has_tls_of(&entry)
+        };
+        if tables.iter().any(is_same) {
+            return None;
+        }
+        // TOML allows each key once, and containerd ignores a slash at the end.
+        while tables.iter().any(|(other, _)| *other == url) {
+            url.push('/');
+        }
+        Some(entry.table(&url))
+    }
+
+    /// The text of a hosts.toml with these hosts.
+    pub(crate) fn text(&self) -> String {
+        self.text_with(&AddedTables::default())
+    }
+
+    pub(crate) fn text_with(&self, added: &AddedTables) -> String {
         let server = self
             .server
             .as_deref()
             .map(|url| format!("server = {}\n", Value::from(url)));
-        let mut text = server.unwrap_or_default() + &self.last.text();
+        let mut text = server.unwrap_or_default() + &self.last.text("");
         if self.tables.as_ref().is_some_and(Vec::is_empty) {
             text += "[host]\n";
         }
-        text += first;
-        for (url, entry) in self.tables.iter().flatten() {
-            text += &format!(
-                "[host.{}]\n{}",
-                serde_json::Value::from(url.as_str()),
-                entry.text()
-            );
+        text += &added.before;
+        for (url, mut entry) in self.tables.iter().flatten().cloned() {
+            if !added.after.is_empty() {
+                entry
+                    .dial_timeout
+                    .get_or_insert_with(|| DIAL_TIMEOUT.to_owned());
+            }
+            text += &entry.table(&url);
         }
-        text
+        text + &added.after
     }
 }
 
@@ -307,11 +381,30 @@ impl HostEntry {
             .collect()
     }
 
-    fn text(&self) -> String {
+    fn root(&self, url: &str) -> String {
+        root_of(url, self.override_path == Some(true))
+    }
+
+    /// Whether it has each setting for TLS that `other` has.
+    fn has_tls_of(&self, other: &Self) -> bool {
+        (other.ca.is_none() || other.ca == self.ca)
+            && (other.client.is_none() || other.client == self.client)
+            && (other.skip_verify != Some(true) || self.skip_verify == Some(true))
+    }
+
+    fn table(&self, url: &str) -> String {
+        format!(
+            "[host.{}]\n{}",
+            serde_json::Value::from(url),
+            self.text("  ")
+        )
+    }
+
+    fn text(&self, indent: &str) -> String {
         let fields = Table::try_from(self).unwrap_or_default();
         fields
             .iter()
-            .map(|(key, value)| format!("{key} = {value}\n"))
+            .map(|(key, value)| format!("{indent}{key} = {value}\n"))
             .collect()
     }
 }
@@ -339,6 +432,27 @@ pub(crate) fn own_host(registry: &str) -> &str {
     } else {
         registry
     }
+}
+
+/// The URL of [`own_host`].
+pub(crate) fn default_url(registry: &str) -> String {
+    let has_other_port = url_of(registry).is_some_and(|url| url.port().is_some());
+    let is_plain = is_loopback(registry) && has_other_port;
+    let scheme = if is_plain { "http" } else { "https" };
+    format!("{scheme}://{}", own_host(registry))
+}
+
+fn is_loopback(registry: &str) -> bool {
+    let url = url_of(registry);
+    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse();
+    host == "localhost" || address.is_ok_and(|it: IpAddr| it.is_loopback())
+}
+
+/// `host:port` of a registry's URL, which may have no scheme.
+pub(crate) fn host_of(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.split('/').next().unwrap_or(rest)
 }
 
 /// A host's URL, whose scheme may be left out.
@@ -372,6 +486,7 @@ mod tests {
         let upstream = MirrorUpstream {
             name: "docker.io".to_owned(),
             endpoints: endpoints.iter().map(ToString::to_string).collect(),
+            is_same_for_all: true,
         };
         let beside = HostList::of_certificates(&["ca.crt".to_owned()]);
         HostList::parse(text)
@@ -425,10 +540,66 @@ mod tests {
         }
     }
 
+    /// The tables of a registry's file with the mirror, each with its settings for TLS.
+    fn tables(registry: &str, text: &str) -> Vec<String> {
+        let list = HostList::parse(text).unwrap();
+        let added = list.mirror_tables(registry, "m", &HostFields::default());
+        let copied = HostList::parse(&list.text_with(&added)).unwrap();
+        let adopted = HostList::parse(&hosts::adopt(text, "m", &added).unwrap()).unwrap();
+        assert_eq!(copied, adopted);
+        assert_eq!((&adopted.server, &adopted.last), (&list.server, &list.last));
+        let tables = adopted.tables.unwrap().into_iter().map(|(url, entry)| {
+            let files = entry
+                .files()
+                .into_iter()
+                .map(|it| format!(" {}", it.display()));
+            let unverified = entry.skip_verify.map_or("", |_| " unverified");
+            format!("{url}{}{unverified}", String::from_iter(files))
+        });
+        tables.collect()
+    }
+
+    #[test]
+    fn every_host_of_a_registry_comes_between_the_two_entries() {
+        for (registry, text, between) in [
+            ("docker.io", "", &["https://registry-1.docker.io"][..]),
+            ("localhost:5000", "", &["http://localhost:5000 unverified"]),
+            (
+                "r.test:5000",
+                "ca = 'a'\nclient = 'c'",
+                &["https://r.test:5000 a c"],
+            ),
+            ("r.test", "[host.'r.test']\nca = 'a'", &["r.test a"]),
+            (
+                "r.test",
+                "ca = 'a'\n[host.'https://r.test']",
+                &["https://r.test", "https://r.test/ a"],
+            ),
+            (
+                "r.test",
+                "server = 'r.test'\ncapabilities = ['push']\n[host.'c.test']",
+                &["c.test"],
+            ),
+            (
+                "docker.io",
+                CACHES,
+                &[
+                    "https://z.test:443/ c /k",
+                    "http://a.test/v2/hub unverified",
+                    "https://m.test m.pem",
+                ],
+            ),
+        ] {
+            let expected = [&["m/first"], between, &["m"]].concat();
+            assert_eq!(tables(registry, text), expected, "{text}");
+        }
+        assert_eq!(tables(DEFAULT_DIRECTORY, "ca = 'a'"), ["m/redirect", "m"]);
+    }
+
     #[test]
     fn a_copy_has_the_meaning_of_its_original() {
         let moved = HostList::parse(CACHES).unwrap().moved_from(Path::new("/d"));
-        let text = moved.text("");
+        let text = moved.text();
         assert!(
             text.contains(r#"ca = "/d/m.pem""#) && text.contains(r#"[["/d/c", "/k"]]"#),
             "{text}"
@@ -439,7 +610,7 @@ mod tests {
                 let verdict =
                     |list: &HostList| list.admits_mirror("m.test", &HostList::default(), &[]);
                 assert_eq!(
-                    verdict(&HostList::parse(&list.text("")).unwrap()),
+                    verdict(&HostList::parse(&list.text()).unwrap()),
                     verdict(&list)
                 );
             }

@@ -9,8 +9,10 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
+use darner_proto::name::RegistryName;
 use toml::{Table, Value};
 
+use super::host_list::host_of;
 use crate::edit::{EditError, toml as edit};
 use crate::host::{HostRoot, ProgramVersion};
 use crate::plan::PlanError;
@@ -378,6 +380,24 @@ impl ContainerdSettings {
         } else {
             None
         })
+    }
+
+    /// The hosts for which any file has a login. A pod's copy of the files has these tables without their values.
+    pub(super) fn logins(&self) -> Vec<RegistryName> {
+        let mut hosts = Vec::new();
+        for plugins in self.files.iter().map(ConfigFile::plugins) {
+            for name in [BARE, CRI, IMAGES] {
+                let registry = section(&section(&plugins, name), "registry");
+                let mut configs = section(&registry, "configs");
+                configs.retain(|_, config| config.get("auth").is_some());
+                let auths = section(&registry, "auths");
+                let urls = configs.keys().chain(auths.keys());
+                hosts.extend(urls.filter_map(|url| host_of(url).parse::<RegistryName>().ok()));
+            }
+        }
+        hosts.sort_by(|one, other| one.as_str().cmp(other.as_str()));
+        hosts.dedup();
+        hosts
     }
 
     /// The directory with containerd's data, if it is configured.

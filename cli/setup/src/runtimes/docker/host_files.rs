@@ -1,4 +1,4 @@
-//! Docker's hosts.toml files: they name the mirror first, then all hosts that Docker would use for the
+//! Docker's hosts.toml files: between the mirror's two entries, they name all hosts that Docker would use for the
 //! registry without the file.
 
 use std::path::{Path, PathBuf};
@@ -8,15 +8,17 @@ use reqwest::Url;
 use toml::{Table, Value};
 
 use super::HUB;
-use super::settings::{DockerSettings, host_of};
-use crate::edit::hosts::{self, HostFields};
+use super::settings::DockerSettings;
+use crate::edit::hosts::{self, AddedTables, HostFields};
 use crate::edit::json;
 use crate::file_kind::FileKind;
 use crate::host::HostRoot;
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, PlanError, TargetFile};
 use crate::runtimes::containerd::HOSTS_FILE;
-use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
+use crate::runtimes::containerd::host_list::{
+    DEFAULT_DIRECTORY, HostList, Obstacle, host_of, own_host,
+};
 
 /// Certificates and hosts.toml files by registry.
 pub(super) const DIRECTORY: &str = "/etc/docker/certs.d";
@@ -66,12 +68,13 @@ pub(super) fn plan(
     let own = Path::new(DIRECTORY).join(name).join(HOSTS_FILE);
     let mut directories = directories(name).into_iter();
     let Some(directory) = directories.find(|directory| is_foreign(view, directory)) else {
-        let edit = Edit::Own(text(settings, name, options, fields, ""));
+        let edit = Edit::Own(text(settings, name, options, fields, &HostList::default()));
         return Ok(HostFile::Write(TargetFile { path: own, edit }));
     };
     let path = directory.join(HOSTS_FILE);
     let Some(theirs) = view.base_text(&path)? else {
-        let certificates = certificates(view.host, &directory);
+        let certificates =
+            HostList::of_certificates(&view.host.list(&directory)).moved_from(&directory);
         let edit = Edit::Own(text(settings, name, options, fields, &certificates));
         let path = if directory.ends_with(DEFAULT_DIRECTORY) {
             own
@@ -96,13 +99,15 @@ pub(super) fn plan(
     let admitted = match HostList::parse(&theirs) {
         _ if has_mirror => return Ok(HostFile::HasMirror),
         _ if options.adopt != Adoption::All && !was_adopted => Err(Obstacle::Foreign),
-        Ok(list) => list.admits_mirror(registry, &beside, &options.upstreams),
+        Ok(list) => list
+            .admits_mirror(registry, &beside, &options.upstreams)
+            .map(|()| list),
         Err(error) => Err(Obstacle::Unusable(error.to_string())),
     };
     Ok(match admitted {
-        Ok(()) => HostFile::Write(TargetFile {
+        Ok(list) => HostFile::Write(TargetFile {
             path,
-            edit: Edit::Hosts(fields.clone()),
+            edit: Edit::Hosts(list.mirror_tables(registry, &options.mirror, fields)),
         }),
         Err(obstacle) => HostFile::Foreign {
             names_hosts: names_hosts(&theirs),
@@ -150,16 +155,19 @@ fn text(
     name: &str,
     options: &SetupOptions,
     fields: &HostFields,
-    certificates: &str,
+    certificates: &HostList,
 ) -> String {
-    let ours = hosts::table(&options.mirror, fields);
+    let AddedTables { before, after } = certificates.mirror_tables(name, &options.mirror, fields);
+    let certificates = &certificates.text();
     let others = settings.mirrors.iter().filter(|_| name == HUB);
     let others = others.filter(|mirror| !json::is_same_mirror(mirror, &options.mirror));
+    // `after` has that table.
+    let others = others.filter(|mirror| host_of(mirror) != own_host(HUB));
     let others: String = others
         .filter_map(|mirror| other_mirror(settings, mirror, certificates))
         .collect();
     format!(
-        "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{certificates}{ours}{others}"
+        "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{certificates}{before}{others}{after}"
     )
 }
 
@@ -174,11 +182,4 @@ fn other_mirror(settings: &DockerSettings, mirror: &str, certificates: &str) -> 
         }
     }
     Some(table)
-}
-
-/// The certificates in a directory, in the form of a hosts.toml.
-fn certificates(host: &HostRoot, directory: &Path) -> String {
-    HostList::of_certificates(&host.list(directory))
-        .moved_from(directory)
-        .text("")
 }

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use super::{DAEMON, FILE};
 use crate::edit::{EditError, json};
 use crate::host::HostRoot;
+use crate::runtimes::containerd::host_list::host_of;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct DockerSettings {
@@ -67,12 +68,6 @@ impl DockerSettings {
             }
         }
     }
-}
-
-/// `host:port` of a registry's URL, which may have no scheme.
-pub(super) fn host_of(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.split('/').next().unwrap_or(rest)
 }
 
 /// The values of `flag` on the running daemon's command line.

@@ -148,12 +148,19 @@ fn host_file_keeps_dockers_previous_mirrors_and_certificates() {
     ]);
     let targets = planned(&host, "28.5.2", &options(&[]));
     let hub: toml::Table = text(&targets, HUB_FILE).parse().unwrap();
-    let hosts: Vec<_> = hub["host"].as_table().unwrap().keys().collect();
-    assert_eq!(hosts.len(), 3, "{hub}");
-    let place = |name: &str| text(&targets, HUB_FILE).find(name).unwrap();
-    assert!(place(MIRROR) < place("https://a.example/hub\""));
+    let order = [
+        "7420/first\"",
+        "a.example/hub\"",
+        "b.example",
+        "registry-1.docker.io",
+        "7420\"",
+    ];
+    assert_eq!(hub["host"].as_table().unwrap().len(), order.len(), "{hub}");
+    let places = order.map(|name| text(&targets, HUB_FILE).find(name).unwrap());
+    assert!(places.is_sorted(), "{hub}");
+    let itself = &hub["host"]["https://registry-1.docker.io"];
     let [a, b] = ["https://a.example/hub", "https://b.example"].map(|url| &hub["host"][url]);
-    for table in [&hub["ca"], &a["ca"], &b["ca"]] {
+    for table in [&hub["ca"], &a["ca"], &b["ca"], &itself["ca"]] {
         assert_eq!(
             table[0].as_str(),
             Some("/etc/docker/certs.d/docker.io/ca.crt")
@@ -169,7 +176,7 @@ fn host_file_keeps_dockers_previous_mirrors_and_certificates() {
         ghcr["client"][0][1].as_str(),
         Some("/etc/docker/certs.d/_default/a.key")
     );
-    assert_eq!(ghcr["host"].as_table().unwrap().len(), 1, "{ghcr}");
+    assert_eq!(ghcr["host"]["https://ghcr.io"]["client"], ghcr["client"]);
 }
 
 #[test]
@@ -226,5 +233,15 @@ fn detects_mirrors_that_disable_tls_checks_for_docker_hub() {
         let (_root, host) = host(&files);
         let found = trusts_any_hub(&host, ProgramVersion::find(version).as_ref());
         assert_eq!(found, trusts, "{mirror} {version} {file:?}");
+    }
+}
+
+#[test]
+fn only_versions_that_accept_a_path_get_the_first_entry_in_registry_mirrors() {
+    let (_root, host) = host(&[(FILE, "{}")]);
+    for (version, lists_twice) in [("24.0.7", false), ("unknown", false), ("25.0.0", true)] {
+        let targets = planned(&host, version, &options(&[]));
+        let edit = &targets.files.last().unwrap().edit;
+        assert_eq!(edit, &Edit::DaemonJson { lists_twice }, "{version}");
     }
 }

@@ -1,0 +1,23 @@
+//! Runtimes list the mirror twice, so that they try the registry themselves before they get a held tag. A runtime may have a
+//! route, a proxy or a login that the mirror lacks.
+//!
+//! The second entry is the mirror's plain address. Where that would serve a held tag, the first entry sends the runtime on.
+
+/// The path of a first entry that responds with 503. The registry's own hosts follow it.
+pub(crate) const FIRST: &str = "/first";
+/// The path of a first entry for all registries, whose hosts cannot be listed. It redirects to containerd's default address.
+pub(crate) const REDIRECT: &str = "/redirect";
+/// The path of the only entry for a registry whose tags the runtime resolves itself. It serves digests, and only such tags as
+/// are imported or open to all clients.
+pub(crate) const DIGESTS: &str = "/digests";
+/// [`FIRST`] for containers/image, which puts no path before `/v2`. It follows the registry's name, because logins and the
+/// settings for signatures apply to all paths below their own.
+pub(crate) const FIRST_ELEMENT: &str = "darner__first";
+
+/// The mirror's plain address, if `url` is another of its entries. Otherwise `url` itself.
+pub(crate) fn plain_address(url: &str) -> &str {
+    let url = url.trim_end_matches('/');
+    let url = url.strip_suffix("/v2").unwrap_or(url);
+    let mut paths = [FIRST, REDIRECT, DIGESTS].into_iter();
+    paths.find_map(|it| url.strip_suffix(it)).unwrap_or(url)
+}
