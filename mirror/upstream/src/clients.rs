@@ -33,12 +33,20 @@ const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 /// The HTTP clients for a registry and for the hosts that it redirects to.
 #[derive(Debug, Clone)]
 pub(super) struct Clients {
-    home: DialingClient,
+    home: HostClients,
     /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
     /// ones. Same as `home` if neither is configured.
-    other_hosts: DialingClient,
+    other_hosts: HostClients,
     /// When they read their CA certificates.
     built_at: Instant,
+}
+
+/// Two clients with the same settings.
+#[derive(Debug, Clone)]
+struct HostClients {
+    pooled: DialingClient,
+    /// Opens a new connection for each request.
+    unpooled: DialingClient,
 }
 
 /// An address guard with its HTTP clients. Clones share the connections.
@@ -200,6 +208,15 @@ impl Clients {
 
     /// The client for the registry itself (`home`), or for a redirect target.
     pub(super) fn at(self, home: bool) -> DialingClient {
+        self.of_host(home).pooled
+    }
+
+    /// The same for a request that must share its connection with no other.
+    pub(super) fn unpooled_at(self, home: bool) -> DialingClient {
+        self.of_host(home).unpooled
+    }
+
+    fn of_host(self, home: bool) -> HostClients {
         if home { self.home } else { self.other_hosts }
     }
 }
@@ -210,25 +227,32 @@ fn client(
     listed: Option<&str>,
     extra_roots: ExtraTrustRoots,
     identity: Option<&str>,
-) -> Result<DialingClient, UpstreamFault> {
+) -> Result<HostClients, UpstreamFault> {
     let ConnectionPoolState { setup, dialer, .. } = state;
     let settings = &setup.settings;
-    let builder = Client::builder()
-        .user_agent(USER_AGENT)
-        .redirect(redirect::Policy::none())
-        .referer(false)
-        .pool_idle_timeout(IDLE_TIMEOUT)
-        .pool_max_idle_per_host(settings.max_connections);
-    let builder = tolerant(versions.restrict(builder));
-    let builder = match trust::for_registry(listed, extra_roots, identity)? {
-        Some(trust) => builder.tls_backend_preconfigured(versions.offer(trust)),
-        // A machine without certificates still reads from http:// upstreams and from peers.
-        None => {
-            tracing::warn!(registry = %settings.name, "no system certificates: https upstreams will be refused; install ca-certificates or set ca_file");
-            builder.tls_certs_only([])
-        }
+    let trust = trust::for_registry(listed, extra_roots, identity)?;
+    // A machine without certificates still reads from http:// upstreams and from peers.
+    if trust.is_none() {
+        tracing::warn!(registry = %settings.name, "no system certificates: https upstreams will be refused; install ca-certificates or set ca_file");
+    }
+    let with_pool_of = |connections| {
+        let builder = Client::builder()
+            .user_agent(USER_AGENT)
+            .redirect(redirect::Policy::none())
+            .referer(false)
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(connections);
+        let builder = tolerant(versions.restrict(builder));
+        let builder = match trust.clone() {
+            Some(trust) => builder.tls_backend_preconfigured(versions.offer(trust)),
+            None => builder.tls_certs_only([]),
+        };
+        dialer.client(builder).map_err(UpstreamFault::Client)
     };
-    dialer.client(builder).map_err(UpstreamFault::Client)
+    Ok(HostClients {
+        pooled: with_pool_of(settings.max_connections)?,
+        unpooled: with_pool_of(0)?,
+    })
 }
 
 /// Parses response headers as leniently as curl and Go's clients.

@@ -21,6 +21,7 @@ use futures_util::future::BoxFuture;
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Body, Client, ClientBuilder, Request, Response, ResponseBuilderExt as _};
+use tokio::sync::SetOnce;
 use tokio::time::sleep;
 use tower::BoxError;
 use tower::util::MapFutureLayer;
@@ -43,6 +44,9 @@ tokio::task_local! {
     static ADDRESSES: Vec<SocketAddr>;
 }
 
+/// Set when a request has opened a connection, with TLS and a proxy's tunnel. A pooled connection does not set it.
+pub(super) type ConnectSignal = Arc<SetOnce<()>>;
+
 /// How the connections of one or several HTTP clients are opened.
 #[derive(Debug)]
 pub(super) struct Dialer {
@@ -61,10 +65,12 @@ pub(super) struct DialingClient {
     /// Set if `client` speaks only HTTP/1.1.
     http2_fallback: Option<Client>,
     dialer: Arc<Dialer>,
+    connected: ConnectSignal,
 }
 
 #[derive(Debug, Clone)]
 struct ConnectAttempt {
+    connected: ConnectSignal,
     dialer: Arc<Dialer>,
     url: Url,
     may_restart: bool,
@@ -108,6 +114,7 @@ impl Dialer {
             client: builder.build()?,
             http2_fallback: None,
             dialer: self.clone(),
+            connected: ConnectSignal::default(),
         })
     }
 
@@ -163,6 +170,13 @@ impl DialingClient {
         }
     }
 
+    pub(super) fn reporting_to(self, connected: &ConnectSignal) -> Self {
+        Self {
+            connected: connected.clone(),
+            ..self
+        }
+    }
+
     pub(super) fn execute(&self, request: Request) -> BoxFuture<'_, reqwest::Result<Response>> {
         Box::pin(async move {
             let fallback = self
@@ -194,12 +208,15 @@ impl DialingClient {
         may_restart: bool,
     ) -> reqwest::Result<Response> {
         let mut attempt = ConnectAttempt {
+            connected: self.connected.clone(),
             dialer: self.dialer.clone(),
             url: request.url().clone(),
             may_restart,
             simulated_failure: None,
         };
         if let Some(host) = simulation::host() {
+            // A simulated request has a connection unless it fails.
+            let _ = self.connected.set(());
             match Box::pin(send_simulated(&*host, &request)).await {
                 Ok(response) => return Ok(response),
                 // Only the library can make its errors, so it meets the failure while connecting.
@@ -257,7 +274,9 @@ impl ConnectAttempt {
         }
         tokio::select! {
             biased;
-            connection = ADDRESSES.scope(addresses.clone(), connecting) => connection,
+            connection = ADDRESSES.scope(addresses.clone(), connecting) => {
+                connection.inspect(|_| self.connected.set(()).unwrap_or_default())
+            }
             error = self.give_up(url, &addresses) => Err(error),
         }
     }

@@ -7,11 +7,8 @@
 //!
 //! A host that has never answered may be behind a firewall. Its requests fail at once, unless held content would then be
 //! served. The refusal that a client gets names the cause.
-//!
-//! A registry that accepts connections may still [hang].
 
 mod failure;
-pub(crate) mod hang;
 mod problems;
 mod state;
 
@@ -33,8 +30,7 @@ use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
 use super::{Upstream, timeouts};
 use crate::request::RegistryRequest;
-use crate::status::{MissingHost, RegistryReach};
-use hang::{PROBE_INTERVAL, Silence};
+use crate::status::MissingHost;
 use state::{ContactState, FailedAttempt};
 
 pub(super) use failure::{ConnectCause, is_of_tls};
@@ -122,45 +118,6 @@ impl HostContacts {
         self.registry.state.lock().is_cut_off()
     }
 
-    pub(super) fn reach(&self) -> RegistryReach {
-        if self.is_cut_off() {
-            RegistryReach::CutOff
-        } else if self.hangs() {
-            RegistryReach::Hanging
-        } else {
-            RegistryReach::Open
-        }
-    }
-
-    pub(super) fn hangs(&self) -> bool {
-        self.hangs_at().is_some_and(|at| at <= Instant::now())
-    }
-
-    /// When the registry hangs, unless it responds before.
-    pub(super) fn hangs_at(&self) -> Option<Instant> {
-        Some(self.registry.state.lock().silence?.hangs_at())
-    }
-
-    /// Probes the registry if it has not responded to anything since a request was sent. `unanswered` is called for each
-    /// probe without a response.
-    pub(super) fn probe_silence(&self, sent_at: Instant, unanswered: impl Fn() + Send + 'static) {
-        let mut state = self.registry.state.lock();
-        if let Some(silence) = &mut state.silence {
-            silence.needed(Instant::now());
-        } else if state.answered_at().is_none_or(|at| at < sent_at) {
-            state.silence = Some(Silence::since(sent_at));
-            #[allow(
-                clippy::disallowed_methods,
-                reason = "a stopping process must not wait for it, and it ends by itself"
-            )]
-            tokio::spawn(
-                self.registry
-                    .clone()
-                    .probe_while_silent(sent_at, unanswered),
-            );
-        }
-    }
-
     pub(super) fn missing(&self) -> Option<MissingHost> {
         let contact = self.failing()?;
         let is_reported = contact.state.lock().is_reported(Instant::now());
@@ -240,6 +197,30 @@ impl HostContact {
         state.took(sent_at.elapsed());
     }
 
+    pub(super) fn has_answered_since(&self, since: Instant) -> bool {
+        self.state.lock().answered_at() >= Some(since)
+    }
+
+    /// The fault for a request that was sent at `since`, if a connection has failed later and the host has not answered.
+    pub(super) fn fault_since(&self, since: Instant) -> Option<UpstreamFault> {
+        let attempt = self.state.lock().failure_since(since)?;
+        Some(UpstreamFault::Connect(self.failure_of(attempt)))
+    }
+
+    /// Records a probe whose time has run out. A host that hangs is not cut off, since it accepts connections.
+    pub(super) fn timed_out(self: &Arc<Self>, began_at: Instant, has_connected: bool) {
+        if has_connected {
+            return self.state.lock().forget_failure();
+        }
+        let attempt = FailedAttempt {
+            cause: ConnectCause::Silence,
+            is_timeout: true,
+            detail: "the name look-up, the connection or the TLS handshake has timed out".into(),
+        };
+        self.state.lock().failed(began_at, Instant::now(), attempt);
+        self.keep_probing();
+    }
+
     /// Records the fault of a request that has got no response, and returns the fault for its caller.
     pub(super) fn failed(
         self: &Arc<Self>,
@@ -249,7 +230,6 @@ impl HostContact {
         let Some(attempt) = self.record(began_at, &fault) else {
             return fault;
         };
-        self.keep_probing();
         match self.failure_of(attempt) {
             // Some servers hang up on `HEAD` alone, so the caller must see this fault.
             failure if failure.is_new && matches!(fault, UpstreamFault::Ended(..)) => fault,
@@ -258,7 +238,11 @@ impl HostContact {
     }
 
     /// `None` if the fault is not that of a connection.
-    fn record(&self, began_at: Instant, fault: &UpstreamFault) -> Option<FailedAttempt> {
+    pub(super) fn record(
+        self: &Arc<Self>,
+        began_at: Instant,
+        fault: &UpstreamFault,
+    ) -> Option<FailedAttempt> {
         let attempt = match fault {
             UpstreamFault::Network(error) if error.is_connect() => FailedAttempt {
                 cause: ConnectCause::of(error, self.pool.uses_proxy_for(&self.url)),
@@ -276,6 +260,7 @@ impl HostContact {
         self.state
             .lock()
             .failed(began_at, Instant::now(), attempt.clone());
+        self.keep_probing();
         Some(attempt)
     }
 
@@ -339,24 +324,7 @@ impl HostContact {
         }
     }
 
-    /// Ends with the silence that began at `since`. A failed connection ends it too, since that has its own state.
-    async fn probe_while_silent(self: Arc<Self>, since: Instant, unanswered: impl Fn()) {
-        let is_own = |silence: &Silence| silence.began_at() == since;
-        let lasts = || {
-            let silence = self.state.lock().silence.filter(is_own);
-            silence.is_some_and(|it| it.needs_probes(Instant::now()))
-        };
-        while timeout(PROBE_INTERVAL, Box::pin(self.probe()))
-            .await
-            .is_err()
-            && lasts()
-        {
-            unanswered();
-        }
-        self.state.lock().silence.take_if(|silence| is_own(silence));
-    }
-
-    async fn probe(&self) {
+    async fn probe(self: &Arc<Self>) {
         let (began_at, request) = (Instant::now(), Request::new(Method::GET, self.url.clone()));
         let Ok(clients) = self.pool.clients() else {
             return;

@@ -1,5 +1,6 @@
 //! The state of one endpoint: a registry, or one of its caches (`mirrors`).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -44,22 +45,27 @@ pub(super) struct Endpoint {
 impl Endpoint {
     pub(super) fn new(
         setup: &UpstreamSetup,
-        transport: RegistryTransport,
+        mut transport: RegistryTransport,
         is_cache: bool,
         health: HealthOwner,
         stop: CancellationToken,
-    ) -> Self {
-        Self {
-            tokens: Tokens::new(Keyring::new(setup, &transport.origin)),
-            transport,
-            challenges: KnownChallenges::default(),
-            health,
-            stop,
-            is_cache,
-            demotion: Mutex::default(),
-            has_sent_stale_tags: AtomicBool::new(false),
-            warnings: LazyCache::expiring(MAX_WARNINGS, WARNING_TTL),
-        }
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|endpoint| {
+            if !is_cache && transport.hub.is_none() {
+                transport.probed = endpoint.clone();
+            }
+            Self {
+                tokens: Tokens::new(Keyring::new(setup, &transport.origin)),
+                transport,
+                challenges: KnownChallenges::default(),
+                health,
+                stop,
+                is_cache,
+                demotion: Mutex::default(),
+                has_sent_stale_tags: AtomicBool::new(false),
+                warnings: LazyCache::expiring(MAX_WARNINGS, WARNING_TTL),
+            }
+        })
     }
 
     /// Whether this cache is asked before the registry.

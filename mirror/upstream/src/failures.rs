@@ -3,9 +3,8 @@
 //! | failure | it binds | its effect |
 //! |---|---|---|
 //! | a connection fails after a wait | the [host](crate::contact) | requests wait only briefly for a connection |
-//! | no answer: five seconds of silence, or a second 5xx | the repository | requests by digest are [overdue](crate::RequestBudget) sooner |
-//! | no answer, and none to a probe of `/v2/` | the host | all requests are overdue sooner |
-//! | a 404 for `/v2/` | the host | each 404 is [checked](crate::service::gateway) |
+//! | five seconds without a response | the repository | callers with held content [wait less](crate::RegistryStatus::is_silent) |
+//! | a 404 for `/v2/` | the host | each 404 for a list or a download is [checked](crate::service::gateway) |
 //! | a 429 with `Retry-After` | the repository, method and account | no request for that time, a minute at most |
 //!
 //! Any other status is not remembered. The Hugging Face Hub counts as one repository, and may name five minutes.
@@ -14,12 +13,11 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use darner_proto::timeouts::{HANGING_REGISTRY, SLOW_REGISTRY};
 use darner_service::clock::system_time;
 use http::HeaderMap;
 use http::header::{DATE, RETRY_AFTER};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::Access;
 use crate::contact::HostContacts;
@@ -31,10 +29,8 @@ use crate::quota::RateLimitQuota;
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(60);
 /// The same for the hub. Its quotas have fixed windows of this length, in which each further call fails.
 pub(super) const MAX_HUB_WAIT: Duration = Duration::from_secs(300);
-/// How long a silence is remembered after the last overdue request.
+/// How long a silence is remembered after the last request without a response.
 const SILENCE_TTL: Duration = Duration::from_secs(60);
-/// The wait by digest for a registry that hangs. Such content cannot be outdated, and a pull needs several in turn.
-const HANGING_BY_DIGEST: Duration = Duration::from_millis(30);
 /// Further failures are not remembered.
 const MAX_MARKS: usize = 1000;
 
@@ -71,30 +67,6 @@ impl EndpointFailures {
             marks: Mutex::default(),
             is_unrouted: AtomicBool::new(false),
             is_hub,
-        }
-    }
-
-    /// Completes when a request that is sent now has had its time. A tag gets the whole time, unless the registry hangs.
-    pub(super) async fn until_overdue(&self, repository: &str, is_tag: bool) {
-        let sent_at = Instant::now();
-        let in_hang = async {
-            let wait = if is_tag {
-                HANGING_REGISTRY
-            } else {
-                HANGING_BY_DIGEST
-            };
-            sleep_until(sent_at + wait).await;
-            sleep_until(self.hosts.hangs_at()?).await;
-            self.hosts.hangs().then_some(())
-        };
-        let in_silence = async {
-            sleep_until(sent_at + self.hosts.short_wait()).await;
-            self.is_silent(repository)
-        };
-        tokio::select! {
-            () = sleep_until(sent_at + SLOW_REGISTRY) => {}
-            Some(()) = in_hang => {}
-            true = in_silence, if !is_tag && self.is_silent(repository) => {}
         }
     }
 
@@ -268,24 +240,5 @@ mod tests {
         assert!(failures.check_limit("app", MANIFESTS).is_ok());
         failures.record_limit("other", MANIFESTS, SECOND);
         assert!(failures.check_limit("other", background).is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_silence_shortens_only_the_wait_for_digests_of_its_repository() {
-        let failures = &registry_without_server().transport.failures;
-        let wait = async |repository, is_tag| {
-            let began_at = Instant::now();
-            failures.until_overdue(repository, is_tag).await;
-            began_at.elapsed()
-        };
-        failures.record_silence("app");
-        assert_eq!(wait("app", false).await, SECOND / 5);
-        assert_eq!(wait("app", true).await, SLOW_REGISTRY);
-        assert_eq!(wait("other", false).await, SLOW_REGISTRY);
-        let answer = async {
-            sleep(SECOND / 10).await;
-            failures.end_silence("app");
-        };
-        assert_eq!(tokio::join!(wait("app", false), answer).0, SLOW_REGISTRY);
     }
 }

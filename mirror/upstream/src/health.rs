@@ -1,18 +1,20 @@
 //! A registry's health: whether it is down for everyone, which lets a node serve more than after one failed request.
 //!
 //! A client must not be able to cause that verdict, so only a probe gives it. A probe has no credentials and no part of a client's
-//! request. It takes no slot, and uses no memory of failures.
+//! request. It takes no slot, shares no connection, and uses no memory of failures.
 //!
 //! | module | its job |
 //! |---|---|
 //! | [`probe`] | sends the requests |
 //! | [`verdict`] | says what the responses mean, and what each verdict allows |
+//! | [`traffic`] | decides whether this node's other requests contradict a failure |
 //! | [`state`] | decides when a verdict stands, and when another probe is needed |
 //! | [`answered`] | remembers which registries have ever answered this node |
 
 mod answered;
 mod probe;
 mod state;
+mod traffic;
 mod verdict;
 
 use std::fmt;
@@ -23,10 +25,12 @@ use std::time::Duration;
 
 use darner_proto::name::RegistryName;
 use darner_proto::outage::knowledge::KnownManifest;
+use darner_proto::timeouts::SLOW_REGISTRY;
 use futures_util::future::BoxFuture;
+use http::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
@@ -34,10 +38,17 @@ use crate::{Upstream, UpstreamError, Upstreams};
 use answered::AnsweredRegistries;
 pub(crate) use probe::has_empty_challenge;
 use state::{HealthState, HealthStep};
+use traffic::{ProbeFailure, RecentTraffic};
+pub(crate) use traffic::{RequestClass, TrafficEvent};
 pub use verdict::{DownCause, FailingCause, PrivateOpening, RegistryHealth};
 
 /// A server that has just refused a request responds at once.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A gateway rejects at once, while the requests that it has let pass take their time. A failed probe waits this long for them.
+const PENDING_WAIT: Duration = Duration::from_secs(1);
+/// An outage may begin right after a response. So a contradicted probe is repeated, if that response stops counting by this time.
+const REPEATED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Where a probe finds manifests that exist.
 pub trait ManifestKnowledge: fmt::Debug + Send + Sync {
@@ -57,6 +68,37 @@ pub(crate) struct HealthContext {
     /// Weak, since its owner holds the registries.
     knowledge: OnceLock<Weak<dyn ManifestKnowledge>>,
     answered: AnsweredRegistries,
+}
+
+/// This node's requests to one endpoint, other than probes.
+#[derive(Debug, Default)]
+pub(crate) struct EndpointTraffic {
+    recent: Mutex<RecentTraffic>,
+    /// Each request without a response holds a receiver.
+    pub(crate) pending: watch::Sender<()>,
+    /// Each body that the registry's host is still sending holds a receiver.
+    pub(crate) open_bodies: watch::Sender<()>,
+}
+
+impl EndpointTraffic {
+    pub(crate) fn record(&self, event: TrafficEvent) {
+        self.recent.lock().record(event, Instant::now());
+    }
+
+    pub(crate) fn record_response(
+        &self,
+        class: RequestClass,
+        is_of_registry: bool,
+        status: StatusCode,
+    ) {
+        self.recent
+            .lock()
+            .record_response(class, is_of_registry, status, Instant::now());
+    }
+
+    pub(crate) fn last(&self, event: TrafficEvent) -> Option<Instant> {
+        self.recent.lock().last(event)
+    }
 }
 
 /// The health of one registry.
@@ -83,13 +125,8 @@ impl HealthOwner {
         self.assumed().unwrap_or_else(|| self.state.lock().last())
     }
 
-    /// Whether a probe has just failed, so that a retry would only add to the registry's load.
-    pub(crate) fn has_just_failed(&self) -> bool {
-        self.state.lock().has_just_failed(Instant::now())
-    }
-
-    pub(crate) fn is_failing(&self) -> bool {
-        self.state.lock().is_failing()
+    pub(crate) fn is_failing(&self, served_at: Option<Instant>) -> bool {
+        self.state.lock().is_failing(served_at)
     }
 
     pub(crate) fn has_answered(&self) -> bool {
@@ -100,17 +137,13 @@ impl HealthOwner {
         self.context.answered.add(&self.registry);
     }
 
-    pub(crate) fn record_success(&self) {
-        self.state.lock().request_succeeded();
-    }
-
     fn assumed(&self) -> Option<RegistryHealth> {
         let is_assumed = self.context.assumed_down.lock().contains(&self.registry);
         is_assumed.then_some(RegistryHealth::Down(DownCause::Assumed))
     }
 
-    fn record_manifest_step(&self) {
-        self.state.lock().reached_manifests();
+    fn record_step(&self, if_stuck: DownCause) {
+        self.state.lock().probe_advanced(if_stuck);
         self.probe_advanced.notify_waiters();
     }
 
@@ -126,6 +159,15 @@ impl HealthOwner {
 }
 
 impl Endpoint {
+    /// Whether a probe has just failed, so that a retry would only add to the registry's load.
+    pub(crate) fn has_just_failed(&self) -> bool {
+        let served_at = self.transport.traffic.last(TrafficEvent::ContentServed);
+        self.health
+            .state
+            .lock()
+            .has_just_failed(served_at, Instant::now())
+    }
+
     /// Concurrent callers share one probe.
     pub(crate) async fn probe(self: &Arc<Self>) -> RegistryHealth {
         let arrived_at = Instant::now();
@@ -152,28 +194,64 @@ impl Endpoint {
                 reason = "a stopping process must not wait for it, and it ends by itself"
             )]
             tokio::spawn(
-                async move { while endpoint.health.record(probe::run(&endpoint).await) {} },
+                async move { while endpoint.health.record(endpoint.find_verdict().await) {} },
             );
         }
         step
     }
 
-    /// The verdict of a probe's first request, which is enough to doubt a 403 or a 404.
-    async fn probe_entry(&self) -> Option<RegistryHealth> {
-        if self.is_cache || self.transport.hub.is_some() {
-            return None;
+    /// Probes until this node's other requests no longer contradict a failure.
+    async fn find_verdict(&self) -> RegistryHealth {
+        let (transport, first_at) = (&self.transport, Instant::now());
+        loop {
+            let began_at = Instant::now();
+            let findings = probe::run(self).await;
+            let cause = match findings.verdict() {
+                RegistryHealth::Down(cause) => cause,
+                health => return health,
+            };
+            let _ = timeout_at(began_at + PENDING_WAIT, transport.traffic.pending.closed()).await;
+            let now = Instant::now();
+            let failure = ProbeFailure {
+                cause,
+                is_at_entry: findings.entry.down().is_some(),
+                continues_outage: self.health.state.lock().continues_outage(now),
+                has_open_body: !transport.traffic.open_bodies.is_closed(),
+            };
+            let doubted_until = transport.traffic.recent.lock().contradicts(failure, now);
+            match doubted_until {
+                Some(until) if until < first_at + REPEATED_WITHIN => sleep_until(until).await,
+                Some(_) => return RegistryHealth::Failing(FailingCause::Intermittent),
+                None => {
+                    // The requests that hang may go on for minutes, which operators should not have to wait for.
+                    if cause == DownCause::Silence {
+                        transport
+                            .counts
+                            .unanswered(transport.registry(), SLOW_REGISTRY);
+                    }
+                    return RegistryHealth::Down(cause);
+                }
+            }
         }
-        let entry = timeout(ENTRY_TIMEOUT, Box::pin(probe::entry(self))).await;
-        let health = verdict::of_entry(entry.ok()?.0)?;
-        self.health.state.lock().entry_failed();
-        Some(health)
     }
 
+    async fn probe_entry(&self) -> RegistryHealth {
+        if self.is_cache || self.transport.hub.is_some() {
+            return RegistryHealth::Healthy;
+        }
+        let entry = timeout(ENTRY_TIMEOUT, Box::pin(probe::entry(self, &|_| ()))).await;
+        let health = entry
+            .ok()
+            .and_then(|(response, _)| verdict::of_entry(response));
+        health.unwrap_or(RegistryHealth::Healthy)
+    }
+
+    /// Fails if `/v2/` gets 404 too, so that an earlier 404 says nothing about its name.
     pub(crate) async fn check_route(&self) -> Result<(), UpstreamFault> {
-        let is_unrouted =
-            self.probe_entry().await == Some(RegistryHealth::Down(DownCause::NoRoute));
-        self.transport.failures.set_unrouted(is_unrouted);
-        (!is_unrouted).then_some(()).ok_or(UpstreamFault::Unrouted)
+        match self.probe_entry().await {
+            RegistryHealth::Down(DownCause::NoRoute) => Err(UpstreamFault::Unrouted),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -181,6 +259,12 @@ impl Upstream {
     /// The registry's health now. [`Upstream::status`] has the last verdict.
     pub async fn probe(&self) -> RegistryHealth {
         self.inner.registry.probe().await
+    }
+
+    /// The verdict on `/v2/` alone, which is enough to doubt a 403 or a 404. It opens nothing: no other request is weighed
+    /// against it. Caches, the hub, and a registry without a response in two seconds count as healthy.
+    pub async fn probe_entry(&self) -> RegistryHealth {
+        self.inner.registry.probe_entry().await
     }
 
     /// Starts a probe without waiting for it. If it fails, this node's next requests are not retried.
@@ -196,7 +280,7 @@ impl Upstream {
 
     /// Whether `/v2/` gets 403 too, so that an earlier 403 says nothing about its name.
     pub async fn refuses_node(&self) -> bool {
-        self.inner.registry.probe_entry().await == Some(RegistryHealth::RefusingNode)
+        self.inner.registry.probe_entry().await == RegistryHealth::RefusingNode
     }
 
     /// Counts content that a holder has given out in an outage as an answer of the registry.

@@ -6,7 +6,6 @@
 //! A challenge is remembered for an hour. A success without credentials ends that early, and so does a failure of the
 //! token service.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use darner_proto::name::RepositoryName;
 use futures_util::future::BoxFuture;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderMap, HeaderValue, StatusCode};
-use tokio::time::Instant;
 
 use super::challenge::Challenge;
 use super::error::UpstreamFault;
@@ -198,24 +196,14 @@ impl Upstream {
         contact.is_in_doubt() && renewed.is_err_and(|fault| is_own || fault.unconnected().is_some())
     }
 
-    /// Fails if the repository's token service has an outage for anonymous clients, or is overdue for a request by tag or
-    /// by digest. The new token serves the next look-up.
+    /// Fails if the repository's token service has an outage for anonymous clients. The caller limits the wait. The new token serves
+    /// the next look-up.
     pub async fn check_token_service(
         &self,
         repository: &RepositoryName,
-        is_tag: bool,
+        _is_tag: bool,
     ) -> Result<(), UpstreamError> {
-        let transport = &self.inner.registry.transport;
-        let (name, asked_at) = (transport.origin.repository(repository), Instant::now());
-        let checked = tokio::select! {
-            biased;
-            checked = self.renew_anonymous_token(repository) => checked,
-            () = transport.failures.until_overdue(&name, is_tag) => {
-                transport.failures.record_silence(&name);
-                Err(UpstreamFault::Token(Arc::new(UpstreamFault::TimedOut(asked_at.elapsed()))))
-            }
-        };
-        let checked = match checked {
+        let checked = match self.renew_anonymous_token(repository).await {
             Err(UpstreamFault::Token(fault)) if fault.is_missing() => {
                 self.inner.registry.check_route().await
             }

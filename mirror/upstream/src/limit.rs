@@ -58,6 +58,8 @@ pub(super) struct UpstreamSlotPermit {
     bulk: Option<DownloadSlot>,
     _slot: OwnedSemaphorePermit,
     _in_use: InUse,
+    /// Set if the registry's own host sends the body.
+    pub(super) open_body: Option<watch::Receiver<()>>,
 }
 
 impl UpstreamSlots {
@@ -115,6 +117,7 @@ impl UpstreamSlots {
             bulk,
             _slot: slot.map_err(|_| UpstreamFault::Full)?,
             _in_use: self.counts.in_use(),
+            open_body: None,
         })
     }
 

@@ -6,6 +6,7 @@ use darner_proto::name::RepositoryName;
 use tokio::time::Instant;
 
 use crate::contact::ConnectCause;
+use crate::health::TrafficEvent;
 use crate::{RegistryHealth, Upstream};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +14,9 @@ pub struct RegistryStatus {
     pub reach: RegistryReach,
     /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
     pub responded_at: Option<Instant>,
-    /// Whether the last request for the repository has got no answer.
+    /// When the registry last served or refused this node a manifest or a blob. Challenges and probes do not count.
+    pub served_at: Option<Instant>,
+    /// Whether the repository's last request has had no response for five seconds, or the registry's host is cut off.
     pub is_silent: bool,
     /// The rest of the longest `Retry-After` for the repository.
     pub limited_for: Duration,
@@ -61,16 +64,23 @@ impl Upstream {
         let (failures, hosts) = (&transport.failures, &transport.failures.hosts);
         let repository = repository.map(|name| transport.origin.repository(name));
         let repository = repository.unwrap_or_default();
-        let (reach, responded_at) = (hosts.reach(), hosts.responded_at());
+        let (is_cut_off, responded_at) = (hosts.is_cut_off(), hosts.responded_at());
+        let events = [TrafficEvent::ContentServed, TrafficEvent::ContentRefused];
+        let [served_at, refused_at] = events.map(|it| transport.traffic.last(it));
         RegistryStatus {
-            reach,
+            reach: if is_cut_off {
+                RegistryReach::CutOff
+            } else {
+                RegistryReach::Open
+            },
+            served_at: served_at.max(refused_at),
             responded_at,
-            is_silent: reach != RegistryReach::Open || failures.is_silent(&repository),
+            is_silent: is_cut_off || failures.is_silent(&repository),
             limited_for: failures.limited_for(&repository),
             missing_host: hosts.missing(),
             is_out_of_reach: self.inner.setup.is_unnamed && responded_at.is_none(),
             health: self.inner.registry.health.last(),
-            is_failing: self.inner.registry.health.is_failing(),
+            is_failing: self.inner.registry.health.is_failing(served_at),
             has_answered: self.inner.registry.health.has_answered(),
         }
     }

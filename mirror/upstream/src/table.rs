@@ -176,13 +176,13 @@ impl RegistryClientFactory {
             )
             .map_err(|fault| UpstreamError::new(name, fault))?;
             self.trust_as_runtime(name, &transport);
-            Ok(Arc::new(Endpoint::new(
+            Ok(Endpoint::new(
                 setup,
                 transport,
                 is_cache,
                 HealthOwner::new(name, &self.health),
                 self.shutdown.cancellation(),
-            )))
+            ))
         };
         let registry = endpoint(&setup, false)?;
         let mirrors = setup

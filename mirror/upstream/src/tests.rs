@@ -12,6 +12,7 @@ mod logins;
 mod manifests;
 mod mirrors;
 mod outages;
+mod probes;
 mod replaced;
 mod wildcards;
 

@@ -17,6 +17,7 @@ use crate::body::UpstreamBody;
 use crate::challenge::TokenService;
 use crate::credentials::RegistryCredential;
 use crate::error::UpstreamFault;
+use crate::health::TrafficEvent;
 use crate::metrics::UpstreamRequestKind;
 use crate::sign_in::SignedIn;
 use crate::transport::RegistryTransport;
@@ -96,6 +97,7 @@ pub(super) async fn fetch(
     if !response.status().is_success() {
         return Err(UpstreamFault::Status(response.status()));
     }
+    transport.traffic.record(TrafficEvent::TokenServed);
     issued(transport, response).await
 }
 

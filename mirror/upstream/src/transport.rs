@@ -1,17 +1,21 @@
 //! Sends single HTTP requests to the hosts of one registry, counts them, and records their failures.
 
+use std::sync::Weak;
+
 use darner_mirror_limits::upstream::MAX_REDIRECTS;
 use darner_proto::pattern::RegistryPattern;
+use darner_proto::timeouts::PROBE_AFTER_WAIT;
 use darner_service::secret::Secret;
 use darner_service::settings;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode};
 use reqwest::{Request, Response};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::Access;
 use super::clients::GuardedConnectionPool;
-use super::contact::HostContacts;
+use super::connect::ConnectSignal;
+use super::contact::{HostContact, HostContacts};
 use super::dial::DialGuard;
 use super::error::{UpstreamFault, was_hung_up};
 use super::http_versions::HttpVersions;
@@ -21,7 +25,9 @@ use super::origin::RegistryOrigin;
 use super::quota::RateLimitQuota;
 use super::routes::straight;
 use super::setup::{Authorities, UpstreamSetup};
+use crate::endpoint::Endpoint;
 use crate::failures::{EndpointFailures, MAX_WAIT, RateLimitClass};
+use crate::health::{EndpointTraffic, RequestClass};
 use crate::limit::UpstreamSlots;
 use crate::request::RegistryRequest;
 
@@ -35,6 +41,9 @@ pub(super) struct RegistryTransport {
     pub(super) hub: Option<Hub>,
     pub(super) slots: UpstreamSlots,
     pub(super) counts: PerRegistryMetrics,
+    pub(super) traffic: EndpointTraffic,
+    /// Its endpoint, if that is probed. Caches have a fallback, and the hub has no `/v2/`.
+    pub(super) probed: Weak<Endpoint>,
 }
 
 impl RegistryTransport {
@@ -62,6 +71,8 @@ impl RegistryTransport {
             origin,
             slots: UpstreamSlots::new(settings.max_connections, counts.clone()),
             counts,
+            traffic: EndpointTraffic::default(),
+            probed: Weak::new(),
         })
     }
 
@@ -183,9 +194,16 @@ impl RegistryTransport {
         }
         let is_large = outgoing.is_some_and(RegistryRequest::is_large_download);
         let versions = HttpVersions::for_request(request.url(), is_large);
-        let client = || versions.client(|versions| Ok(self.pool.clients_with(versions)?.at(home)));
+        let connected = ConnectSignal::default();
+        let client = || {
+            let client = versions.client(|it| Ok(self.pool.clients_with(it)?.at(home)))?;
+            Ok(client.reporting_to(&connected))
+        };
         let (contact, sent_at) = (self.failures.hosts.of(request.url(), kind), Instant::now());
         let still_cut_off = contact.admit(outgoing)?;
+        let still_cut_off = async { still_cut_off.await.filter(|_| !connected.initialized()) };
+        let request_class = self.class_of(&request, kind);
+        let _pending = self.traffic.pending.subscribe();
         let execute = self
             .pool
             .execute(client, request, |client, request| async move {
@@ -198,11 +216,17 @@ impl RegistryTransport {
             biased;
             answer = execute => answer?,
             Some(fault) = still_cut_off => return Err(fault),
+            Some(fault) = self.probe_if_late(&contact, sent_at), if outgoing.is_none_or(|it| it.download.is_none()) => return Err(fault),
         };
         let status = answer.as_ref().ok().map(Response::status);
         self.counts.request(&method, kind, status);
         let response = answer.map_err(|error| contact.failed(sent_at, self.failed(error, home)))?;
         contact.answered(sent_at);
+        if let Some(class) = request_class {
+            let is_of_registry = self.origin.owns(response.url());
+            self.traffic
+                .record_response(class, is_of_registry, response.status());
+        }
         if response.status() != StatusCode::NOT_FOUND || !self.failures.is_unrouted() {
             self.counts
                 .responded(kind, response.url().path(), response.status());
@@ -241,6 +265,38 @@ impl RegistryTransport {
             return Err(limited);
         }
         Ok(response)
+    }
+
+    /// `None` for a request to a storage host, which says nothing about the registry's gateway.
+    pub(super) fn class_of(
+        &self,
+        request: &Request,
+        kind: UpstreamRequestKind,
+    ) -> Option<RequestClass> {
+        match kind {
+            UpstreamRequestKind::Token if *request.url() != self.origin.ping() => {
+                Some(RequestClass::Token)
+            }
+            _ if !self.origin.owns(request.url()) => None,
+            _ if request.headers().contains_key(AUTHORIZATION) => {
+                Some(RequestClass::WithCredential)
+            }
+            _ => Some(RequestClass::WithoutCredential),
+        }
+    }
+
+    /// A late request cannot tell a slow host from a dead connection, but a probe can. Returns the request's fault if the probe
+    /// gets no connection to the host.
+    async fn probe_if_late(
+        &self,
+        contact: &HostContact,
+        sent_at: Instant,
+    ) -> Option<UpstreamFault> {
+        sleep(PROBE_AFTER_WAIT).await;
+        if !contact.has_answered_since(sent_at) {
+            Box::pin(self.probed.upgrade()?.probe()).await;
+        }
+        contact.fault_since(sent_at)
     }
 
     /// Classifies a connection error. A registry that rejects the client certificate sends an alert after the handshake

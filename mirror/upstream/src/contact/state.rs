@@ -7,7 +7,6 @@ use darner_proto::timeouts::SLOW_REGISTRY;
 use tokio::time::Instant;
 
 use super::failure::ConnectCause;
-use super::hang::Silence;
 
 /// A connection that fails sooner costs a client no wait, so each request tries for itself.
 const QUICK_FAILURE: Duration = Duration::from_secs(1);
@@ -40,13 +39,12 @@ pub(super) struct ContactState {
     /// The longest time of the recent responses.
     usual: Duration,
     outage: Option<ContactOutage>,
-    /// Set while a probe is without a response.
-    pub(super) silence: Option<Silence>,
 }
 
 #[derive(Debug)]
 struct ContactOutage {
     last: FailedAttempt,
+    last_at: Instant,
     is_slow: bool,
     since: Instant,
     needed_at: Instant,
@@ -55,7 +53,7 @@ struct ContactOutage {
 
 impl ContactState {
     pub(super) fn answered(&mut self, now: Instant) {
-        (self.answered_at, self.outage, self.silence) = (Some(now), None, None);
+        (self.answered_at, self.outage) = (Some(now), None);
     }
 
     /// One late response, as at the end of an outage, changes the usual time little.
@@ -91,10 +89,11 @@ impl ContactState {
         }
         let is_slow = last.is_timeout || now - began_at >= QUICK_FAILURE;
         match &mut self.outage {
-            Some(outage) => (outage.last, outage.is_slow) = (last, is_slow),
+            Some(outage) => (outage.last, outage.last_at, outage.is_slow) = (last, now, is_slow),
             None => {
                 self.outage = Some(ContactOutage {
                     last,
+                    last_at: now,
                     is_slow,
                     since: now,
                     needed_at: now,
@@ -109,6 +108,12 @@ impl ContactState {
         let outage = self.outage.as_mut()?;
         outage.needed_at = now;
         outage.is_slow.then(|| outage.last.clone())
+    }
+
+    /// The last failed attempt, if it has ended after `since`.
+    pub(super) fn failure_since(&self, since: Instant) -> Option<FailedAttempt> {
+        let outage = self.outage.as_ref().filter(|it| it.last_at >= since)?;
+        Some(outage.last.clone())
     }
 
     pub(super) fn report(&mut self, now: Instant) {

@@ -1,36 +1,45 @@
 //! The requests of one probe: `/v2/`, an anonymous token, and a `HEAD` for manifests that are known to exist.
 //!
 //! Real registries fail in parts, and keep `/v2/` and the token service working. One manifest that is served ends the probe, so a
-//! healthy registry usually gets four requests.
+//! healthy registry usually gets four requests. Each has a new connection, since a client's request can make a gateway end a
+//! shared one.
 
 use std::collections::HashSet;
 use std::sync::Weak;
 use std::time::Duration;
 
+use darner_mirror_limits::upstream::MAX_REDIRECTS;
 use darner_proto::outage::knowledge::{KnownManifest, PROBED_MANIFESTS, choose_for_probe};
 use darner_proto::timeouts::SLOW_REGISTRY;
+use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::{Request, Response, Url};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::verdict::{DownCause, FailingCause, ProbeFindings, ProbeResponse, RegistryHealth};
+use super::TrafficEvent;
+use super::verdict::{DownCause, FailingCause, ProbeFindings, ProbeResponse};
 use crate::challenge::{Challenge, TokenService};
+use crate::connect::ConnectSignal;
 use crate::contact::{ConnectCause, is_of_tls};
 use crate::endpoint::Endpoint;
 use crate::error::{UpstreamFault, is_failure};
 use crate::metrics::UpstreamRequestKind;
 use crate::request::MANIFEST_TYPES;
 use crate::token_request;
+use crate::transport::location;
 use crate::tunnel::tunnel_status;
 
 /// The other manifests are requested unless the first is served within this time.
 const FIRST_MANIFEST_WAIT: Duration = Duration::from_millis(300);
 const NOT_SENT: ProbeResponse = ProbeResponse::Failing(FailingCause::Connection);
 const SILENCE: ProbeResponse = ProbeResponse::Down(DownCause::Silence);
+const NO_CONNECTION: ProbeResponse = ProbeResponse::Down(DownCause::NoConnection);
+
+/// Learns how a request would fail if it got no further.
+type StuckReport<'a> = &'a (dyn Fn(DownCause) + Sync);
 
 /// Harbor sends that if it cannot look up the project.
 pub(crate) fn has_empty_challenge(status: StatusCode, headers: &HeaderMap) -> bool {
@@ -42,8 +51,8 @@ pub(crate) fn has_empty_challenge(status: StatusCode, headers: &HeaderMap) -> bo
             .all(|it| it.as_bytes().trim_ascii().is_empty())
 }
 
-pub(super) async fn run(endpoint: &Endpoint) -> RegistryHealth {
-    let (entry, service) = entry(endpoint).await;
+pub(super) async fn run(endpoint: &Endpoint) -> ProbeFindings {
+    let (entry, service) = entry(endpoint, &|it| endpoint.health.record_step(it)).await;
     let mut findings = ProbeFindings {
         is_public_registry: endpoint.transport.setup.settings.public_registry,
         entry,
@@ -54,21 +63,25 @@ pub(super) async fn run(endpoint: &Endpoint) -> RegistryHealth {
         findings.token = token(endpoint, service, None).await.err();
     }
     if findings.needs_manifests() {
-        endpoint.health.record_manifest_step();
         findings.manifests = manifests(endpoint, service.as_ref()).await;
     }
-    findings.verdict()
+    findings
 }
 
 /// Requests `/v2/`, and returns the token service that it names.
-pub(super) async fn entry(endpoint: &Endpoint) -> (ProbeResponse, Option<TokenService>) {
-    let request = Request::new(Method::GET, endpoint.transport.origin.ping());
-    let response = send(endpoint, request, UpstreamRequestKind::Token).await;
-    if response
-        .as_ref()
-        .is_ok_and(|it| matches!(it.status().as_u16(), 200 | 401))
-    {
-        endpoint.health.record_answer();
+pub(super) async fn entry(
+    endpoint: &Endpoint,
+    report: StuckReport<'_>,
+) -> (ProbeResponse, Option<TokenService>) {
+    let transport = &endpoint.transport;
+    let request = Request::new(Method::GET, transport.origin.ping());
+    let response = follow(endpoint, request, UpstreamRequestKind::Token, report).await;
+    if let Ok(response) = &response {
+        let status = response.status().as_u16();
+        transport.failures.set_unrouted(status == 404);
+        if matches!(status, 200 | 401) && transport.origin.owns(response.url()) {
+            endpoint.health.record_answer();
+        }
     }
     summarize(endpoint, response)
 }
@@ -83,7 +96,8 @@ async fn token(
     let name = service.service.clone().map(|name| ("service", name));
     let request =
         token_request::query(&service.url, &Vec::from_iter(scope.into_iter().chain(name)));
-    let response = send(endpoint, request, UpstreamRequestKind::Token).await?;
+    let report = |it| endpoint.health.record_step(it);
+    let response = follow(endpoint, request, UpstreamRequestKind::Token, &report).await?;
     match response.status() {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(ProbeResponse::Challenge),
         status if !status.is_success() => Err(ProbeResponse::Status(status)),
@@ -113,8 +127,8 @@ async fn manifests(
     let own = choose_for_probe(endpoint.built_in_manifest().into_iter().chain(of_node));
     let request = |known: KnownManifest| {
         Box::pin(async move {
-            let response = timeout(SLOW_REGISTRY, manifest(endpoint, service, &known)).await;
-            (known, response.unwrap_or(SILENCE))
+            let response = manifest(endpoint, service.cloned(), &known).await;
+            (known, response)
         })
     };
     let mut requests = FuturesUnordered::from_iter(own.first().cloned().map(request));
@@ -151,7 +165,9 @@ async fn manifests(
     );
     // A request that began later has had most of that time too, and other nodes wait only a second longer for this one.
     while !is_served(&found)
-        && found.iter().all(|it| it.1 != SILENCE)
+        && found
+            .iter()
+            .all(|it| it.1.down() != Some(DownCause::Silence))
         && let Some(next) = requests.next().await
     {
         found.push(next);
@@ -162,34 +178,44 @@ async fn manifests(
 /// A cached token may still work after the registry has stopped issuing them, so each manifest gets a new one.
 async fn manifest(
     endpoint: &Endpoint,
-    service: Option<&TokenService>,
+    mut service: Option<TokenService>,
     known: &KnownManifest,
 ) -> ProbeResponse {
     let origin = &endpoint.transport.origin;
     let repository = origin.repository(&known.repository);
-    let head = |token: Option<HeaderValue>| {
-        let url = origin.url(&repository, &format!("manifests/{}", known.reference), None);
-        let mut request = Request::new(Method::HEAD, url);
-        request
-            .headers_mut()
-            .insert(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
-        request
-            .headers_mut()
-            .extend(token.map(|it| (AUTHORIZATION, it)));
-        send(endpoint, request, UpstreamRequestKind::Manifest).map(|it| summarize(endpoint, it))
+    let mut url = origin.url(&repository, &format!("manifests/{}", known.reference), None);
+    let report = |cause| {
+        endpoint.health.record_step(match cause {
+            DownCause::Silence => DownCause::ManifestsSilent,
+            _ => DownCause::ManifestsFail,
+        });
     };
-    let service = match service {
-        Some(service) => service.clone(),
-        None => match head(None).await {
-            (_, Some(service)) => service,
-            (response, None) => return response,
-        },
-    };
-    match token(endpoint, &service, Some(&repository)).await {
-        Ok(token) => head(token).await.0,
-        Err(ProbeResponse::Status(status)) if status.is_redirection() => ProbeResponse::Challenge,
-        Err(response) => response,
+    // The registry may challenge only now, and so may a host that it redirects to.
+    for _ in 0..3 {
+        let issued = match &service {
+            Some(service) => token(endpoint, service, token_request::repository_at(&url)).await,
+            None => Ok(None),
+        };
+        let mut request = Request::new(Method::HEAD, url.clone());
+        let headers = request.headers_mut();
+        headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
+        match issued.as_ref().map_err(|it| (*it, it.down())) {
+            Ok(token) => headers.extend(token.clone().map(|it| (AUTHORIZATION, it))),
+            // Quay refuses anonymous tokens without its database, which only the `HEAD` needs.
+            Err((ProbeResponse::Challenge, _)) => {}
+            Err((_, Some(cause))) if origin.owns(&url) => return ProbeResponse::TokenDown(cause),
+            Err((response, _)) => return response,
+        }
+        let response = follow(endpoint, request, UpstreamRequestKind::Manifest, &report).await;
+        let reached = response.as_ref().map_or(&url, Response::url).clone();
+        match summarize(endpoint, response) {
+            (_, Some(named)) if service.is_none() || reached.origin() != url.origin() => {
+                (url, service) = (reached, Some(named));
+            }
+            (response, _) => return response,
+        }
     }
+    ProbeResponse::Challenge
 }
 
 fn summarize(
@@ -211,60 +237,106 @@ fn summarize(
     }
 }
 
+/// Follows redirects. A token stays with its host.
+async fn follow(
+    endpoint: &Endpoint,
+    mut request: Request,
+    kind: UpstreamRequestKind,
+    report: StuckReport<'_>,
+) -> Result<Response, ProbeResponse> {
+    for _ in 0..=MAX_REDIRECTS {
+        let hop = request.try_clone().ok_or(NOT_SENT)?;
+        let response = Box::pin(send(endpoint, hop, kind, report)).await?;
+        let origin = &endpoint.transport.origin;
+        let next = location(&response).and_then(|it| origin.redirect(request.url(), it, kind).ok());
+        let Some(next) = next else {
+            return Ok(response);
+        };
+        if next.origin() != request.url().origin() {
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+        *request.url_mut() = next;
+    }
+    Err(NOT_SENT)
+}
+
 async fn send(
     endpoint: &Endpoint,
     request: Request,
     kind: UpstreamRequestKind,
+    report: StuckReport<'_>,
 ) -> Result<Response, ProbeResponse> {
     let (transport, sent_at) = (&endpoint.transport, Instant::now());
-    let (pool, url, method) = (
-        &transport.pool,
-        request.url().clone(),
-        request.method().clone(),
-    );
+    let (pool, class) = (&transport.pool, transport.class_of(&request, kind));
+    let (url, method) = (request.url().clone(), request.method().clone());
     pool.guard().check(&url).map_err(|_| NOT_SENT)?;
-    let client = || Ok(pool.clients()?.at(transport.origin.owns(&url)));
+    let (contact, connected) = (
+        transport.failures.hosts.of(&url, kind),
+        ConnectSignal::default(),
+    );
+    let home = transport.origin.owns(&url);
+    let client = || Ok(pool.clients()?.unpooled_at(home).reporting_to(&connected));
     let answer = pool.execute(client, request, |client, request| async move {
         client.execute(request).await
     });
-    let answer = timeout(SLOW_REGISTRY, answer).await.map_err(|_| SILENCE);
-    let answer = answer.and_then(|sent| sent.map_err(|_| NOT_SENT));
+    let until_late = async {
+        report(DownCause::NoConnection);
+        if timeout_at(sent_at + SLOW_REGISTRY, connected.wait())
+            .await
+            .is_ok()
+        {
+            report(DownCause::Silence);
+            sleep_until(sent_at + SLOW_REGISTRY).await;
+        }
+    };
+    let answer = tokio::select! {
+        biased;
+        answer = answer => Some(answer.map_err(|_| NOT_SENT)?),
+        () = until_late => None,
+    };
     let status = answer.iter().flatten().next().map(Response::status);
     transport.counts.request(&method, kind, status);
-    match answer? {
-        Ok(response) => {
-            transport.failures.hosts.of(&url, kind).answered(sent_at);
+    match answer {
+        Some(Ok(response)) => {
+            contact.answered(sent_at);
+            if let Some(class) = class.filter(|_| status == Some(StatusCode::SERVICE_UNAVAILABLE)) {
+                transport.traffic.record(TrafficEvent::Got503(class));
+            }
             Ok(response)
         }
-        Err(error) => {
-            let failure = without_response(endpoint, error, &url);
+        Some(Err(error)) => {
+            let fault = UpstreamFault::network(error);
+            contact.record(sent_at, &fault);
+            let failure = without_response(endpoint, fault, &url);
             Err(timeout_at(sent_at + SLOW_REGISTRY, failure)
                 .await
                 .unwrap_or(NOT_SENT))
         }
+        None => {
+            let has_connected = connected.initialized();
+            contact.timed_out(sent_at, has_connected);
+            Err(if has_connected {
+                SILENCE
+            } else {
+                NO_CONNECTION
+            })
+        }
     }
 }
 
-async fn without_response(endpoint: &Endpoint, error: reqwest::Error, url: &Url) -> ProbeResponse {
+async fn without_response(endpoint: &Endpoint, fault: UpstreamFault, url: &Url) -> ProbeResponse {
     // Otherwise the node's own rules forbid the address.
-    let UpstreamFault::Network(error) = UpstreamFault::network(error) else {
+    let UpstreamFault::Network(error) = fault else {
         return NOT_SENT;
     };
     let transport = &endpoint.transport;
     let has_certificate = transport.setup.settings.client_cert_file.is_some();
     match ConnectCause::of(&error, transport.pool.uses_proxy_for(url)) {
-        _ if error.is_timeout() => SILENCE,
-        ConnectCause::UnknownName | ConnectCause::Silence | ConnectCause::Refused => {
-            ProbeResponse::Down(DownCause::NoConnection)
-        }
-        // A host that has restarted resets the pooled connections, and a load balancer without servers ends each new one.
-        // A server that refuses this node's certificate may do the same.
-        ConnectCause::Handshake if !is_of_tls(&error) && !has_certificate => {
-            ProbeResponse::Down(DownCause::NoConnection)
-        }
-        ConnectCause::Proxy if proxy_lacks_server(url).await => {
-            ProbeResponse::Down(DownCause::NoConnection)
-        }
+        _ if error.is_timeout() => NO_CONNECTION,
+        ConnectCause::UnknownName | ConnectCause::Silence | ConnectCause::Refused => NO_CONNECTION,
+        // A load balancer without servers ends each connection. A server that refuses this node's certificate may do the same.
+        ConnectCause::Handshake if !is_of_tls(&error) && !has_certificate => NO_CONNECTION,
+        ConnectCause::Proxy if proxy_lacks_server(url).await => NO_CONNECTION,
         ConnectCause::ExpiredCertificate => ProbeResponse::Down(DownCause::ExpiredCertificate),
         ConnectCause::UnknownAuthority | ConnectCause::InvalidCertificate => {
             ProbeResponse::Failing(FailingCause::Certificate)

@@ -3,7 +3,7 @@
 //! One probe runs at a time. "Down" stands for a moment. Any other verdict serves only the callers that arrived before its probe
 //! began, since it may let a refusal withdraw an image.
 //!
-//! A pull asks a holder several times. So while callers ask about a registry that hangs, one probe follows another, and no caller waits for a new one.
+//! A pull asks a holder several times. So while callers ask about a registry that hangs or drops packets, one probe follows another, and no caller waits for a new one.
 
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use super::verdict::{DownCause, PrivateOpening, RegistryHealth};
 const DOWN_FOR: Duration = Duration::from_secs(1);
 /// For this long after a failed probe, requests are sent once. A pull in an outage probes more often than that.
 const NO_RETRIES_FOR: Duration = Duration::from_secs(5);
+/// A probe that fails later than this has waited for a connection or a response.
+const SLOW_FAILURE: Duration = Duration::from_secs(3);
 /// For this long after a probe without a response, the next one need not be awaited to its end if it hangs at the same step.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
@@ -23,14 +25,10 @@ const SILENT_FOR: Duration = Duration::from_secs(60);
 pub(super) struct HealthState {
     last: Option<EndedProbe>,
     running_since: Option<Instant>,
-    /// The running probe has got past `/v2/` and the token.
-    is_at_manifests: bool,
+    /// The verdict of the running probe, if its last request gets no further.
+    if_stuck: Option<DownCause>,
     /// A further caller has arrived during the running probe.
     is_followed: bool,
-    /// A request has succeeded since the last probe.
-    has_served: bool,
-    /// The last probe, or the last check of `/v2/` alone, has found a failure, and no request has succeeded since.
-    is_failing: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +36,13 @@ struct EndedProbe {
     health: RegistryHealth,
     began_at: Instant,
     ended_at: Instant,
+}
+
+impl EndedProbe {
+    fn has_waited(&self) -> bool {
+        self.health.is_silent()
+            || self.health.is_down() && self.ended_at > self.began_at + SLOW_FAILURE
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +61,7 @@ impl HealthState {
                 || last.health.is_down() && arrived_at < last.ended_at + DOWN_FOR
         };
         if let Some(last) = self.last.filter(stands) {
-            let uses_hang = last.health.is_silent() && arrived_at > last.ended_at;
+            let uses_hang = last.has_waited() && arrived_at > last.ended_at;
             if !uses_hang || self.running_since.is_some() {
                 return HealthStep::Known(last.health);
             }
@@ -68,34 +73,26 @@ impl HealthState {
         self.is_followed |= arrived_at > began_at;
         let silent = self
             .last
-            .filter(|it| it.health.is_silent() && began_at < it.ended_at + SILENT_FOR);
+            .filter(|it| it.has_waited() && began_at < it.ended_at + SILENT_FOR);
         match silent {
             Some(_) if now < began_at + HANGING_REGISTRY => {
                 HealthStep::Wait(Some(began_at + HANGING_REGISTRY))
             }
-            Some(last) if last.health == self.if_silent() => HealthStep::Known(last.health),
+            Some(last) if Some(last.health) == self.if_stuck.map(RegistryHealth::Down) => {
+                HealthStep::Known(last.health)
+            }
             _ => HealthStep::Wait(None),
         }
     }
 
-    /// The verdict of the running probe, if it gets no further response.
-    fn if_silent(&self) -> RegistryHealth {
-        RegistryHealth::Down(if self.is_at_manifests {
-            DownCause::ManifestsSilent
-        } else {
-            DownCause::Silence
-        })
-    }
-
-    pub(super) fn reached_manifests(&mut self) {
-        self.is_at_manifests = true;
+    pub(super) fn probe_advanced(&mut self, if_stuck: DownCause) {
+        self.if_stuck = Some(if_stuck);
     }
 
     /// Returns whether the verdict has changed.
     pub(super) fn probe_ended(&mut self, health: RegistryHealth, now: Instant) -> bool {
         let before = self.last();
-        (self.has_served, self.is_at_manifests) = (false, false);
-        self.is_failing = health != RegistryHealth::Healthy;
+        self.if_stuck = None;
         self.last = Some(EndedProbe {
             health,
             began_at: self.running_since.take().unwrap_or(now),
@@ -106,34 +103,39 @@ impl HealthState {
 
     /// Whether the task that has just ended a probe begins the next one.
     pub(super) fn probes_again(&mut self, now: Instant) -> bool {
-        let again = std::mem::take(&mut self.is_followed) && self.last().is_silent();
+        let again =
+            std::mem::take(&mut self.is_followed) && self.last.is_some_and(|it| it.has_waited());
         self.running_since = again.then_some(now);
         again
     }
 
-    pub(super) fn request_succeeded(&mut self) {
-        (self.has_served, self.is_failing) = (true, false);
+    /// The last probe, if it has found a failure and no content was served since.
+    fn failure(&self, served_at: Option<Instant>) -> Option<EndedProbe> {
+        self.last
+            .filter(|it| it.health != RegistryHealth::Healthy && served_at < Some(it.ended_at))
     }
 
-    pub(super) fn entry_failed(&mut self) {
-        self.is_failing = true;
+    pub(super) fn is_failing(&self, served_at: Option<Instant>) -> bool {
+        self.failure(served_at).is_some()
     }
 
-    pub(super) fn is_failing(&self) -> bool {
-        self.is_failing
+    /// Whether the running probe follows closely on one that has found the registry down.
+    pub(super) fn continues_outage(&self, now: Instant) -> bool {
+        self.last.is_some_and(|last| {
+            last.health.is_down()
+                && self.running_since.unwrap_or(now) < last.ended_at + NO_RETRIES_FOR
+        })
     }
 
     pub(super) fn last(&self) -> RegistryHealth {
         self.last.map_or(RegistryHealth::Healthy, |it| it.health)
     }
 
-    pub(super) fn has_just_failed(&self, now: Instant) -> bool {
-        self.last.is_some_and(|last| {
-            !self.has_served
-                && last.health.opens_private() == PrivateOpening::AfterAnyFailure
-                && !last.health.is_silent()
-                && self.running_since.unwrap_or(now) < last.ended_at + NO_RETRIES_FOR
-        })
+    pub(super) fn has_just_failed(&self, served_at: Option<Instant>, now: Instant) -> bool {
+        self.continues_outage(now)
+            && self.failure(served_at).is_some_and(|last| {
+                last.health.opens_private() == PrivateOpening::AfterAnyFailure && !last.has_waited()
+            })
     }
 }
 
@@ -172,40 +174,52 @@ mod tests {
     #[test]
     fn retries_return_with_an_answer_or_after_five_seconds() {
         let (mut state, ended) = after(FAILS);
-        assert!(state.has_just_failed(ended + DOWN_FOR));
-        assert!(!state.has_just_failed(ended + NO_RETRIES_FOR));
-        state.request_succeeded();
-        assert!(!state.has_just_failed(ended + DOWN_FOR));
+        assert!(state.has_just_failed(None, ended + DOWN_FOR));
+        assert!(!state.has_just_failed(None, ended + NO_RETRIES_FOR));
+        assert!(!state.has_just_failed(Some(ended + MOMENT), ended + DOWN_FOR));
         state.probe_ended(Healthy, ended + DOWN_FOR);
-        assert!(!state.has_just_failed(ended + DOWN_FOR));
+        assert!(!state.has_just_failed(None, ended + DOWN_FOR));
     }
 
     #[test]
     fn a_failure_ends_with_an_answer_or_a_healthy_probe() {
         let (mut state, ended) = after(FAILS);
-        assert!(state.is_failing());
-        state.request_succeeded();
-        assert!(!state.is_failing());
-        state.entry_failed();
-        assert!(state.is_failing());
+        assert!(state.is_failing(Some(ended - MOMENT)));
+        assert!(!state.is_failing(Some(ended + MOMENT)));
         state.probe_ended(Healthy, ended);
-        assert!(!state.is_failing());
+        assert!(!state.is_failing(None));
     }
 
     #[test]
-    fn a_hang_at_another_step_is_awaited() {
-        let manifests = RegistryHealth::Down(DownCause::ManifestsSilent);
-        for (last, before, at_manifests) in [
-            (SILENT, Known(SILENT), Wait(None)),
-            (manifests, Wait(None), Known(manifests)),
-        ] {
-            let (mut state, ended) = after(last);
+    fn a_wait_at_another_step_is_awaited() {
+        use DownCause::{ManifestsSilent, NoConnection, Silence};
+        let steps = [NoConnection, Silence, ManifestsSilent];
+        for last in steps {
+            let (mut state, first) = (HealthState::default(), Instant::now());
+            let (health, ended) = (RegistryHealth::Down(last), first + SLOW_FAILURE + MOMENT);
+            assert_eq!(state.next(first, first), Start);
+            state.probe_ended(health, ended);
             let (began, later) = (ended + DOWN_FOR, ended + DOWN_FOR + HANGING_REGISTRY);
             assert_eq!(state.next(began, began), Start);
-            assert_eq!(state.next(began, later), before);
-            state.reached_manifests();
-            assert_eq!(state.next(began, later), at_manifests);
+            for step in steps {
+                state.probe_advanced(step);
+                let expected = if step == last {
+                    Known(health)
+                } else {
+                    Wait(None)
+                };
+                assert_eq!(state.next(began, later), expected);
+            }
         }
+    }
+
+    #[test]
+    fn a_slow_connection_after_a_refused_one_is_awaited() {
+        let (mut state, ended) = after(FAILS);
+        let began = ended + DOWN_FOR;
+        assert_eq!(state.next(began, began), Start);
+        state.probe_advanced(DownCause::NoConnection);
+        assert_eq!(state.next(began, began + HANGING_REGISTRY), Wait(None));
     }
 
     #[test]
@@ -214,10 +228,12 @@ mod tests {
         assert!(!state.probes_again(ended));
         let (began, later) = (ended + MOMENT, ended + 2 * DOWN_FOR);
         assert_eq!(state.next(began, began), Start);
+        state.probe_advanced(DownCause::Silence);
         assert_eq!(state.next(began, began), Known(SILENT));
         assert_eq!(state.next(later, later), Known(SILENT));
         state.probe_ended(SILENT, later);
         assert!(state.probes_again(later));
+        state.probe_advanced(DownCause::Silence);
         let next = later + DOWN_FOR;
         assert_eq!(state.next(next, next), Known(SILENT));
         state.probe_ended(Healthy, next);
@@ -230,6 +246,7 @@ mod tests {
         let (began, later) = (ended + DOWN_FOR, ended + DOWN_FOR + HANGING_REGISTRY);
         assert_eq!(state.next(began, began), Start);
         assert_eq!(state.next(began, began), Wait(Some(later)));
+        state.probe_advanced(DownCause::Silence);
         assert_eq!(state.next(began, later), Known(SILENT));
         state.probe_ended(Healthy, later + MOMENT);
         assert_eq!(state.next(later, later + MOMENT), Start);

@@ -9,10 +9,13 @@
 //! | 403 for `/v2/` | refusing this node |
 //! | 429, a proxy's own failure, or another TLS error | failing |
 //! | a manifest that is served | healthy |
+//! | no connection, silence or 5xx for the token of each manifest | down, as at the token |
 //! | 5xx or silence for a manifest | down |
 //! | for a manifest, 401 with a challenge | healthy |
 //! | for a manifest, 401 with an empty challenge, as from Harbor without its database | down |
 //! | anything else | healthy |
+//!
+//! "Down" becomes "failing" if this node's [other requests](super::traffic) contradict it.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -34,7 +37,9 @@ pub enum RegistryHealth {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DownCause {
+    /// The name look-up, TCP or TLS has failed or timed out, or the host has ended the connection.
     NoConnection,
+    /// There is a connection, and no response.
     Silence,
     ServerError,
     ExpiredCertificate,
@@ -56,6 +61,8 @@ pub enum FailingCause {
     Certificate,
     /// A proxy, a TLS handshake, or this node's own rules for addresses.
     Connection,
+    /// The probe fails while other requests of this node get through.
+    Intermittent,
 }
 
 /// Which clients get the private images of `open_in_outage`.
@@ -76,6 +83,8 @@ pub(super) enum ProbeResponse {
     Challenge,
     EmptyChallenge,
     Down(DownCause),
+    /// The token for a manifest has failed.
+    TokenDown(DownCause),
     Failing(FailingCause),
 }
 
@@ -149,6 +158,7 @@ impl fmt::Display for RegistryHealth {
             Self::RefusingEveryone => "refuses its public images to everyone",
             Self::RefusingNode => "refuses this node's address with 403",
             Self::Failing(FailingCause::RateLimit) => "limits the rate of requests",
+            Self::Failing(FailingCause::Intermittent) => "fails some requests and answers others",
             Self::Failing(FailingCause::Certificate) => {
                 "has a certificate that this node does not trust"
             }
@@ -161,7 +171,7 @@ impl fmt::Display for RegistryHealth {
 
 impl ProbeResponse {
     pub(super) fn is_served(self) -> bool {
-        matches!(self, Self::Status(status) if status.is_success() || status.is_redirection())
+        matches!(self, Self::Status(status) if status.is_success())
     }
 
     fn is_refusal(self) -> bool {
@@ -173,9 +183,9 @@ impl ProbeResponse {
         )
     }
 
-    fn down(self) -> Option<DownCause> {
+    pub(super) fn down(self) -> Option<DownCause> {
         match self {
-            Self::Down(cause) => Some(cause),
+            Self::Down(cause) | Self::TokenDown(cause) => Some(cause),
             Self::Status(status) if is_failure(status) => Some(DownCause::ServerError),
             _ => None,
         }
@@ -239,6 +249,8 @@ impl ProbeFindings {
         let projects = empty.map(|it| it.0.project()).collect::<HashSet<_>>().len();
         RegistryHealth::Down(match responses().find_map(ProbeResponse::down) {
             _ if responses().any(ProbeResponse::is_served) => return RegistryHealth::Healthy,
+            // A client may own a project whose tokens fail, so one such token shows no more than a failing manifest.
+            Some(cause) if responses().all(|it| matches!(it, ProbeResponse::TokenDown(_))) => cause,
             Some(DownCause::Silence) => DownCause::ManifestsSilent,
             Some(_) => DownCause::ManifestsFail,
             None if projects == 0 || responses().any(|it| it == ProbeResponse::Challenge) => {
@@ -267,6 +279,7 @@ mod tests {
             "login" => ProbeResponse::Challenge,
             "empty" => ProbeResponse::EmptyChallenge,
             "silent" => ProbeResponse::Down(DownCause::Silence),
+            "token-500" => ProbeResponse::TokenDown(DownCause::ServerError),
             "refused" => ProbeResponse::Down(DownCause::NoConnection),
             "expired" => ProbeResponse::Down(DownCause::ExpiredCertificate),
             "untrusted" => ProbeResponse::Failing(FailingCause::Certificate),
@@ -302,6 +315,19 @@ mod tests {
             ("expired", false, down, AfterAnyFailure),
             ("login 503", false, down, AfterAnyFailure),
             ("login silent", false, down, AfterAnyFailure),
+            (
+                "login login token-500 token-500",
+                false,
+                down,
+                AfterAnyFailure,
+            ),
+            (
+                "login login token-500 login",
+                false,
+                down,
+                AfterFailedContent,
+            ),
+            ("login login token-500 200", true, other, Closed),
             ("403", false, other, Closed),
             ("429", false, other, Closed),
             ("login 429", false, other, Closed),

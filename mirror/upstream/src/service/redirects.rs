@@ -13,8 +13,10 @@ use reqwest::{Request, Response};
 use crate::Access;
 use crate::body::UpstreamBody;
 use crate::endpoint::Endpoint;
-use crate::error::UpstreamFault;
+use crate::error::{UpstreamFault, is_verdict};
 use crate::forward::picked;
+use crate::health::{TrafficEvent, has_empty_challenge};
+use crate::metrics::UpstreamRequestKind;
 use crate::request::{RegistryRequest, RequestAccount, UpstreamResponse};
 use crate::service::RegistryResult;
 use crate::storage_url::RedirectTarget;
@@ -41,8 +43,12 @@ impl HostAuthHeaders {
 
 pub(super) async fn send(endpoint: Arc<Endpoint>, request: RegistryRequest) -> RegistryResult {
     let (mut response, source) = from_storage_or_registry(&endpoint.transport, &request).await?;
+    let status = response.status();
+    if !endpoint.is_cache && (status.is_success() || status == StatusCode::UNAUTHORIZED) {
+        endpoint.health.record_answer();
+    }
     Ok(UpstreamResponse {
-        status: response.status(),
+        status,
         headers: std::mem::take(response.headers_mut()),
         body: UpstreamBody::new(
             response,
@@ -94,6 +100,9 @@ async fn from_storage_or_registry(
         },
     )
     .await?;
+    if let Some(event) = content_event(request, &response, &source) {
+        transport.traffic.record(event);
+    }
     // A client's token has expired, and the storage is worth a retry.
     if let Some(fault) = failure
         && !matches!(request.account, RequestAccount::Node(_))
@@ -103,6 +112,23 @@ async fn from_storage_or_registry(
     }
     storage.record(&url, source.clone(), response.status());
     Ok((response, source))
+}
+
+/// `None` unless the registry has served or refused a manifest or a blob. A challenge is neither.
+fn content_event(
+    request: &RegistryRequest,
+    response: &Response,
+    source: &RedirectTarget,
+) -> Option<TrafficEvent> {
+    let status = response.status();
+    let is_challenge = status == StatusCode::UNAUTHORIZED && request.authorization.home.is_none()
+        || has_empty_challenge(status, response.headers());
+    match request.kind() {
+        UpstreamRequestKind::List => None,
+        _ if status.is_success() => Some(TrafficEvent::ContentServed),
+        UpstreamRequestKind::Blob if !source.home => None,
+        _ => (is_verdict(status) && !is_challenge).then_some(TrafficEvent::ContentRefused),
+    }
 }
 
 async fn follow(

@@ -142,14 +142,15 @@ async fn with_retries(
             &endpoint.transport.failures,
             endpoint.transport.origin.repository(&request.repository),
         );
-        if pauses.retries > 0 && fault.is_unreachable() {
+        // A model has many files, and the hub has no probe that would spare them the retries.
+        if endpoint.transport.hub.is_some() && pauses.retries > 0 && fault.is_unreachable() {
             failures.record_silence(&repository);
         }
         // The download's other ranges fill the gateway until it learns of the refusal.
         if request.is_further_range && endpoint.transport.slots.is_gateway_share_used() {
             return Err(fault);
         }
-        if request.download.is_none() && !fault.is_limit() && endpoint.health.has_just_failed() {
+        if request.download.is_none() && !fault.is_limit() && endpoint.has_just_failed() {
             return Err(fault);
         }
         let pause = pauses.of_request(request, &fault, is_requeued);

@@ -3,8 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use darner_proto::peer::FailureCause;
-use darner_proto::timeouts::SLOW_REGISTRY;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::auth::challenge;
 use super::*;
@@ -17,16 +16,6 @@ async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
     upstream
         .head_manifest(&repository(), &tag(), Access::Anonymous)
         .await
-}
-
-/// How long a request for a tag takes to be overdue.
-async fn time_until_overdue(upstream: &Upstream) -> Duration {
-    let sent_at = Instant::now();
-    let mut request = Watched::new(&budget(), |budget| async move {
-        head(&upstream.within(&budget)).await
-    });
-    assert!(request.in_time().await.is_none());
-    sent_at.elapsed()
 }
 
 #[tokio::test]
@@ -47,7 +36,7 @@ async fn repeated_calls_within_one_budget_leave_attempts_for_the_account() {
 }
 
 #[tokio::test]
-async fn a_404_is_an_outage_while_the_gateway_has_no_route_for_v2_either() {
+async fn a_404_for_a_list_is_an_outage_while_the_gateway_has_no_route_for_v2_either() {
     let has_route = Arc::new(AtomicBool::new(false));
     let routes = has_route.clone();
     let registry = MockServer::start(move |seen| {
@@ -55,29 +44,31 @@ async fn a_404_is_an_outage_while_the_gateway_has_no_route_for_v2_either() {
         answer(if is_answered { 200 } else { 404 }, &[], "")
     });
     let upstream = plain(&registry);
-    upstream.check_route().await.unwrap_err();
+    let list = async || {
+        let request = RegistryRequest::get(&repository(), RequestedObject::Tags);
+        let response = upstream.forward(request).await;
+        response
+            .map(|it| it.status)
+            .map_err(|it| it.failure_cause())
+    };
     assert_eq!(
-        head(&upstream).await.unwrap_err().failure_cause(),
-        FailureCause::NO_ROUTE
+        upstream.probe_entry().await,
+        RegistryHealth::Down(DownCause::NoRoute)
     );
+    assert_eq!(list().await, Err(FailureCause::NO_ROUTE));
+    // The caller judges the refusal of a manifest.
     assert_eq!(
         head(&upstream).await.unwrap_err().kind(),
-        UpstreamErrorKind::Unavailable
+        UpstreamErrorKind::NotFound
     );
     has_route.store(true, Ordering::SeqCst);
-    assert_eq!(
-        head(&upstream).await.unwrap_err().kind(),
-        UpstreamErrorKind::NotFound
-    );
+    assert_eq!(list().await, Ok(404));
     let before = registry.seen().len();
-    assert_eq!(
-        head(&upstream).await.unwrap_err().kind(),
-        UpstreamErrorKind::NotFound
-    );
+    assert_eq!(list().await, Ok(404));
     assert_eq!(
         registry.seen().len(),
         before + 1,
-        "a missing tag costs one request again"
+        "a missing list costs one request again"
     );
 }
 
@@ -131,28 +122,6 @@ async fn a_host_that_ends_its_connections_is_down_unless_tls_says_why() {
         let health = client(settings(url)).upstream.probe().await;
         assert_eq!(health.is_down(), is_down, "{scheme}, {reads}: {health}");
     }
-}
-
-#[tokio::test]
-async fn a_tag_gets_less_time_only_while_the_probe_hangs_too() {
-    let wait_of_second = async |answers_probes: bool| {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let registry = MockServer::serve(listener, move |seen| {
-            let is_answered = answers_probes && seen.path == "/v2/";
-            async move {
-                if !is_answered {
-                    sleep(100 * SLOW_REGISTRY).await;
-                }
-                answer(200, &[], "")
-            }
-        });
-        let upstream = plain(&registry);
-        assert!(time_until_overdue(&upstream).await >= SLOW_REGISTRY);
-        let hangs = upstream.status(None).reach == RegistryReach::Hanging;
-        (hangs, time_until_overdue(&upstream).await < SLOW_REGISTRY)
-    };
-    let waits = tokio::join!(wait_of_second(false), wait_of_second(true));
-    assert_eq!(waits, ((true, true), (false, false)));
 }
 
 #[tokio::test]
