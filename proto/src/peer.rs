@@ -29,6 +29,8 @@ use crate::wire;
 ///
 /// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see [`crate::outage::answer`].
 ///
+/// `POST /v1/claims`: see [`crate::outage::claims`].
+///
 /// `POST /v1/registry`: see [`crate::outage::knowledge`].
 pub const PATH_PREFIX: &str = "/v1";
 /// `availability`, `pieces` and `doubt` for private content, by [the id of its task](Digest::private_task). Each request
@@ -174,33 +176,17 @@ impl ResolveRequest {
     }
 }
 
-/// The image that a node holds under a name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HeldDigest {
-    pub digest: Digest,
-    /// Milliseconds since the registry named it for a pull.
-    pub age_ms: u64,
-}
-
 /// How the receiver of a [`ResolveRequest`] finds the answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolveMode {
     /// As an owner of the repository, which asks upstream if necessary.
     Owner,
-    /// From its records, because upstream cannot be reached.
+    /// From its records of a digest, because upstream cannot be reached.
     Held,
     /// From its records, because upstream no longer has the content: older records are accepted.
     Removed,
-    /// By asking the sender, which has a new answer from upstream; the receiver keeps a copy.
-    Learn,
-    /// By a new look-up, because upstream has withdrawn what the sender held.
+    /// By a new look-up, because upstream has refused the sender, or cannot be reached from there.
     Recheck,
-    /// By checking that the name and the sender's image still exist. Versions up to 0.4.0 take it for `Held`.
-    Renew(HeldDigest),
-    /// From its records, with another image of the tag than this one, which no node holds. Versions up to 0.5.0 take it for `Held`.
-    OtherThan(Digest),
-    /// By keeping the sender's new record of the tag, as an owning mirror. Versions up to 0.5.0 take it for `Learn`.
-    Moved(HeldDigest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -334,8 +320,6 @@ pub struct Withdrawal {
     pub whole_repository: bool,
     /// Milliseconds since upstream's response.
     pub age_ms: u64,
-    /// The tag still exists: upstream has named this manifest for it, and has not sent it.
-    pub moved_to: Option<Digest>,
 }
 
 /// Public content, as the registry described it.
@@ -347,16 +331,10 @@ pub struct Resolved {
     pub size: u64,
     /// Milliseconds since the registry said so.
     pub age_ms: u64,
-    /// Milliseconds since a renewal found that the name and the digest still exist.
-    pub renewed_age_ms: Option<u64>,
     /// Milliseconds for which the repository still counts as public.
     pub public_ms: u64,
     /// Served after it expired, because upstream cannot be reached.
     pub stale: bool,
-    /// Why upstream has not confirmed it. Versions up to 0.4.0 do not tell.
-    pub outage: Option<FailureCause>,
-    /// False for a sender of an earlier version, which caches tags although no operator has asked for it.
-    pub fresh_by_default: bool,
     /// The registry has answered without a challenge, so it tells every runtime the same.
     pub unchallenged: bool,
     /// The manifest itself, checked against the digest; empty for a blob.
@@ -482,37 +460,16 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             }
             ResolveTarget::Blob(digest) => Wire::Blob(digest.to_wire().into()),
         };
-        let held = match request.mode {
-            ResolveMode::Renew(held) | ResolveMode::Moved(held) => Some(held),
-            _ => None,
-        };
         Self {
             repository: Some((&request.repository).into()),
             reference: Some(reference),
             held_only: request.mode != ResolveMode::Owner,
             removed: matches!(request.mode, ResolveMode::Removed | ResolveMode::Recheck),
-            learn: matches!(
-                request.mode,
-                ResolveMode::Learn | ResolveMode::Recheck | ResolveMode::Moved(_)
-            ),
+            learn: request.mode == ResolveMode::Recheck,
             quiet_ms: millis(request.backoff),
             attempts: request.attempts.map(u32::from),
-            held_digest: held
-                .map(|it| it.digest.to_wire().into())
-                .unwrap_or_default(),
-            held_age_ms: held.map_or(0, |it| it.age_ms),
-            other_than: match request.mode {
-                ResolveMode::OtherThan(digest) => digest.to_wire().into(),
-                _ => Default::default(),
-            },
         }
     }
-}
-
-fn optional_digest(bytes: &[u8]) -> Result<Option<Digest>, Invalid> {
-    (!bytes.is_empty())
-        .then(|| Digest::from_wire(bytes))
-        .transpose()
 }
 
 impl TryFrom<wire::ResolveRequest> for ResolveRequest {
@@ -528,11 +485,6 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
             }
             Wire::Blob(digest) => ResolveTarget::Blob(Digest::from_wire(&digest)?),
         };
-        let held = optional_digest(&request.held_digest)?.map(|digest| HeldDigest {
-            digest,
-            age_ms: request.held_age_ms,
-        });
-        let other_than = optional_digest(&request.other_than)?.map(ResolveMode::OtherThan);
         Ok(Self {
             repository: request
                 .repository
@@ -542,12 +494,8 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
             mode: match (request.held_only, request.removed, request.learn) {
                 (false, ..) => ResolveMode::Owner,
                 (true, true, true) => ResolveMode::Recheck,
-                (true, false, true) => held.map_or(ResolveMode::Learn, ResolveMode::Moved),
                 (true, true, false) => ResolveMode::Removed,
-                (true, false, false) => held
-                    .map(ResolveMode::Renew)
-                    .or(other_than)
-                    .unwrap_or(ResolveMode::Held),
+                (true, false, _) => ResolveMode::Held,
             },
             attempts: request
                 .attempts
@@ -569,7 +517,7 @@ impl wire::ResolveReply {
             FailureCause::TooLarge => (Wire::TooLarge, 0),
             FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
             FailureCause::RefusesAll => (Wire::RefusesAll, 0),
-            // Versions up to 0.5.0 then withdraw nothing for their own 401.
+
             FailureCause::RefusesWhileDown => (Wire::RefusesAll, 401),
             FailureCause::NotContacted | FailureCause::RefusesNode => (Wire::NotContacted, 0),
         };
@@ -614,11 +562,10 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 public_ms: found.public_ms,
                 content: found.content.clone().into(),
                 stale: found.stale,
-                fresh_by_default: found.fresh_by_default,
+                fresh_by_default: true,
                 unchallenged: found.unchallenged,
-                renewed_age_ms: found.renewed_age_ms,
+
                 ..outcome(wire::ResolveOutcome::Found)
-                    .with_failure(found.outage.unwrap_or(FailureCause::Other))
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
             ResolveReply::TargetRefused => Self {
@@ -636,10 +583,6 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 withdrawal: withdrawal.map(|withdrawal| wire::Withdrawal {
                     whole_repository: withdrawal.whole_repository,
                     age_ms: withdrawal.age_ms,
-                    moved_to: withdrawal
-                        .moved_to
-                        .map(|it| it.to_wire().into())
-                        .unwrap_or_default(),
                 }),
                 ..outcome(wire::ResolveOutcome::Unavailable).with_failure(failure.cause)
             },
@@ -666,14 +609,13 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
                 }
                 Ok(Self::Found(Resolved {
                     digest,
-                    outage: reply.failure(),
-                    renewed_age_ms: reply.renewed_age_ms,
+
                     media_type: reply.media_type,
                     size: reply.size,
                     age_ms: reply.age_ms,
                     public_ms: reply.public_ms,
                     stale: reply.stale,
-                    fresh_by_default: reply.fresh_by_default,
+
                     unchallenged: reply.unchallenged,
                     content: reply.content.to_vec(),
                 }))
@@ -685,17 +627,14 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             wire::ResolveOutcome::NotFound => Ok(Self::NotFound),
             wire::ResolveOutcome::Unavailable => {
                 let cause = reply.failure().unwrap_or(FailureCause::Other);
-                let withdrawal = reply.withdrawal.map(|withdrawal| {
-                    Ok::<_, Invalid>(Withdrawal {
-                        whole_repository: withdrawal.whole_repository,
-                        age_ms: withdrawal.age_ms,
-                        moved_to: optional_digest(&withdrawal.moved_to)?,
-                    })
+                let withdrawal = reply.withdrawal.map(|withdrawal| Withdrawal {
+                    whole_repository: withdrawal.whole_repository,
+                    age_ms: withdrawal.age_ms,
                 });
                 Ok(Self::Unavailable {
                     failure: cause.with_detail(reply.detail),
                     backoff: capped_backoff(reply.quiet_ms),
-                    withdrawal: withdrawal.transpose()?,
+                    withdrawal,
                 })
             }
             wire::ResolveOutcome::Unspecified => Err(Invalid::new("outcome", "is missing")),

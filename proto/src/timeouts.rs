@@ -91,24 +91,24 @@ pub const READ_IN_THE_WAY: Duration = millis(250);
 pub const FILE_URL: Duration = millis(3000);
 /// For a node's record of a name; short, since it only reads its store.
 pub const HELD_RECORD: Duration = millis(1000);
+/// For a node's claims about a public tag. A later claim is missed, although it may be the newest.
+pub const TAG_CLAIMS: Duration = millis(1800);
 /// For a manifest from a mirror, a private one from a seed, or the first record from any holder. It leaves time to fall
 /// back to upstream.
 pub const PEER_MANIFEST: Duration = millis(3000);
 
 // A look-up waits.
 
-/// For any answer, before the registry's health is probed beside the request.
+/// For any answer, before the probe and the search for held content start beside the request.
 pub const PROBE_AFTER_WAIT: Duration = millis(1000);
 /// For the owners together, before this node sends the registry a `HEAD` too.
 pub const OWNER_LOOKUP: Duration = millis(3000);
-/// For the registry, before a stale answer is used if there is one.
+/// For a probe's response, and for that to a request for a list or a model if the cluster holds one.
 pub const SLOW_REGISTRY: Duration = millis(5000);
 /// For the registry's response, if the cluster holds the name. A slower registry counts as failed.
 pub const HELD_NAME: Duration = millis(25_000);
-/// The same for a tag, while a probe shows that the whole registry hangs.
+/// The same after such a wait has run out, while a probe shows that the whole registry hangs.
 pub const HANGING_REGISTRY: Duration = millis(750);
-/// For other nodes' newer records of a tag, if this node has its own and has already waited for a hanging registry.
-pub const NEWER_RECORD: Duration = millis(300);
 /// An owner answers within this time, if only to say that the registry has not answered yet.
 pub const OWNER_DEADLINE: Duration = millis(5500);
 /// For an owner's answer, before the owner is skipped.

@@ -2442,28 +2442,14 @@ pub struct ResolveRequest {
     /// they are kept.
     #[prost(bool, tag = "7")]
     pub removed: bool,
-    /// With held_only: the sender has a new answer from upstream, and the receiver is the next owner
-    /// of the repository. The receiver sends it the same question and keeps a copy. The reply to this
-    /// request has no meaning. With removed too: upstream has withdrawn what the sender held, and the
-    /// receiver looks it up again even if its own record is fresh.
+    /// With held_only and removed: the receiver looks the target up again, even if its own record is fresh.
+    /// The reply to this request has no meaning.
     #[prost(bool, tag = "8")]
     pub learn: bool,
     /// How many requests the receiver may send to a failing registry for this one. With 0 it joins a
     /// look-up that is under way.
     #[prost(uint32, optional, tag = "9")]
     pub attempts: ::core::option::Option<u32>,
-    /// With held_only: the sender holds this manifest under the name, and the receiver checks that
-    /// both still exist before it answers. For a name that is a digest, the reply has no content.
-    /// With learn too: the registry has just named it for the tag, and the receiver is an owning mirror.
-    #[prost(bytes = "bytes", tag = "10")]
-    pub held_digest: ::prost::bytes::Bytes,
-    /// With held_digest: the time since the registry named that digest for a pull.
-    #[prost(uint64, tag = "11")]
-    pub held_age_ms: u64,
-    /// With held_only and a tag: no node holds the image of this manifest. The receiver answers with its newest
-    /// record of another image that it holds. Versions up to 0.5.0 answer with their newest record.
-    #[prost(bytes = "bytes", tag = "12")]
-    pub other_than: ::prost::bytes::Bytes,
     #[prost(oneof = "resolve_request::Reference", tags = "2, 3, 4")]
     pub reference: ::core::option::Option<resolve_request::Reference>,
 }
@@ -2512,26 +2498,22 @@ pub struct ResolveReply {
     /// With UNAVAILABLE: upstream has not answered yet. Retry the same request.
     #[prost(bool, tag = "12")]
     pub pending: bool,
-    /// With UNAVAILABLE and not pending, and with a stale answer.
+    /// With UNAVAILABLE and not pending.
     #[prost(enumeration = "FailureCause", tag = "13")]
     pub cause: i32,
     /// With UNAVAILABLE: upstream's last answer was a refusal, so older records must not be served. With
     /// NOT_PUBLIC: the extent of the refusal; if missing, the whole repository.
     #[prost(message, optional, tag = "14")]
     pub withdrawal: ::core::option::Option<Withdrawal>,
-    /// With FOUND: the sender caches a tag only if its settings say so. Earlier versions cache it for
-    /// a minute by default.
+    /// Always set with FOUND. Without it, nodes of 0.6.0 repeat the look-up of a tag.
     #[prost(bool, tag = "15")]
     pub fresh_by_default: bool,
     /// With FOUND: the registry has not challenged the sender, so a runtime would send it no credentials
     /// and get the same answer. Earlier versions do not tell.
     #[prost(bool, tag = "16")]
     pub unchallenged: bool,
-    /// With FOUND: the time since a renewal found that the name and the digest still exist.
-    #[prost(uint64, optional, tag = "17")]
-    pub renewed_age_ms: ::core::option::Option<u64>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Withdrawal {
     /// Anonymous clients were refused the repository; otherwise only what was asked about is affected.
     #[prost(bool, tag = "1")]
@@ -2539,9 +2521,6 @@ pub struct Withdrawal {
     /// Time since upstream's response.
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
-    /// The tag still exists: upstream has named this manifest for it, and has not sent it.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub moved_to: ::prost::bytes::Bytes,
 }
 /// `POST /v1/claims`. `proto/src/outage/claims.rs` describes the fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2555,17 +2534,18 @@ pub struct ClaimQuestion {
     pub private: bool,
     #[prost(bool, tag = "4")]
     pub removed: bool,
-    #[prost(bool, tag = "5")]
-    pub look_up: bool,
-    #[prost(bytes = "bytes", optional, tag = "6")]
+    #[prost(bytes = "bytes", optional, tag = "5")]
     pub held_digest: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(uint64, tag = "7")]
+    #[prost(uint64, tag = "6")]
     pub held_age_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Claims {
     #[prost(message, repeated, tag = "1")]
     pub claims: ::prost::alloc::vec::Vec<Claim>,
+    /// With held_digest: the node does not contact that registry, so it confirms nothing.
+    #[prost(bool, tag = "2")]
+    pub declined: bool,
 }
 /// A record of a name, or without a digest its withdrawal.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2616,17 +2596,13 @@ pub struct KnownManifest {
 /// describes the kinds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutageAnswer {
-    #[prost(oneof = "outage_answer::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "outage_answer::Kind", tags = "3, 4, 5, 6, 7")]
     pub kind: ::core::option::Option<outage_answer::Kind>,
 }
 /// Nested message and enum types in `OutageAnswer`.
 pub mod outage_answer {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Kind {
-        #[prost(message, tag = "1")]
-        Confirmed(super::OutageTag),
-        #[prost(bytes, tag = "2")]
-        Named(::prost::bytes::Bytes),
         #[prost(uint64, tag = "3")]
         WithdrawnAgeMs(u64),
         #[prost(bool, tag = "4")]
@@ -2637,18 +2613,7 @@ pub mod outage_answer {
         Key(super::OutageKey),
         #[prost(message, tag = "7")]
         PublicBlob(super::OutagePublicBlob),
-        #[prost(message, tag = "8")]
-        PublicTag(super::OutageTag),
     }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OutageTag {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub digest: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "2")]
-    pub age_ms: u64,
-    #[prost(bool, tag = "3")]
-    pub hides_public: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutageBytes {

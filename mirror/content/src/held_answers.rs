@@ -68,7 +68,10 @@ impl ContentService {
     }
 
     /// The registry has confirmed a client's request, so an outage may be over.
-    pub(crate) fn record_current_answer(&self, repository: &Repository) {
+    pub(crate) async fn record_current_answer(&self, repository: &Repository) {
+        if self.0.hangs.0.contains_key(&repository.registry) {
+            self.0.hangs.0.invalidate(&repository.registry).await;
+        }
         if let Some(registry) = self.0.held_answers.0.lock().get(&repository.registry) {
             registry.has_answered.notify_one();
         }

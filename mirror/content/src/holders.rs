@@ -1,10 +1,9 @@
 //! Finds the nodes that hold a blob.
 
-use darner_mirror_swarm::MAX_OWNERS;
 use darner_proto::digest::Digest;
-use darner_proto::id::{Host, repository_key};
+use darner_proto::id::Host;
 use darner_proto::name::Repository;
-use darner_proto::rendezvous;
+
 use tokio::time::{Instant, timeout_at};
 
 use crate::{ContentBlocked, ContentService};
@@ -20,10 +19,7 @@ pub struct ContentHolders {
 impl ContentService {
     /// The repository's owners in rendezvous order. This node may be one of them.
     pub fn owners_of(&self, repository: &Repository) -> Vec<Host> {
-        let candidates = self.0.public.parts().swarm.owners_for(repository);
-        let ordered =
-            rendezvous::order_by_weight(&repository_key(repository), &candidates, |host| host);
-        ordered.into_iter().take(MAX_OWNERS).cloned().collect()
+        self.0.resolver.owners_of(repository)
     }
 
     /// The holders that the scheduler names by `deadline`.

@@ -22,7 +22,7 @@
 
 mod blocks;
 pub mod chunks;
-mod failed_names;
+
 pub mod held_answers;
 pub mod held_manifest;
 mod holders;
@@ -32,7 +32,7 @@ mod no_storage;
 pub mod observer;
 mod open;
 pub mod outage;
-mod own_request;
+
 mod peek;
 pub mod prefetch;
 mod private;
@@ -42,9 +42,9 @@ mod reason;
 mod referrers;
 mod renewals;
 pub mod repair;
-mod resolution;
+
 mod resolve;
-mod resolve_call;
+
 mod unstored;
 
 use std::collections::HashSet;
@@ -74,14 +74,15 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 pub use darner_mirror_resolve::blocked::ContentBlocked;
-use failed_names::FailedNames;
+
 pub use image_source::ImageSource;
 pub use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub use private::PrivateContent;
 pub use reason::ResolutionReason;
 use resolve::DecisionMetrics;
-pub use resolve::{Caller, CallerKind, ResolveError};
+use resolve::failed_names::FailedNames;
+pub use resolve::{Caller, CallerKind, RegistryFailure, ResolveError};
 
 // The front ends for images and models do not depend on the crates behind the service. This is all that they need of them.
 pub use darner_mirror_download::waits::Bottleneck;
@@ -115,6 +116,7 @@ struct ContentServiceInner {
     /// Repositories in which a runtime has just resolved a name to private content.
     private_heads: LazyCache<Repository, ()>,
     failed_names: FailedNames,
+    hangs: resolve::wait::Hangs,
     logins: ClientLogins,
     /// The only permit for a download that tests the way to a storage host.
     storage_probe: Arc<Semaphore>,
@@ -134,6 +136,8 @@ pub struct Descriptor {
     /// `None` for blobs and files.
     pub manifest: Option<ManifestBytes>,
     pub freshness: Freshness,
+    /// Set if it stands in for the registry's response.
+    pub failure: Option<RegistryFailure>,
     /// Where upstream has it; `None` for a file that was put into the cluster.
     origin: Option<ContentOrigin>,
     is_private: bool,
@@ -186,6 +190,7 @@ impl Descriptor {
             size,
             manifest: None,
             freshness: Freshness::Current,
+            failure: None,
             origin,
             is_private: false,
             proof: None,
@@ -241,6 +246,7 @@ impl ContentService {
         Self(Arc::new(ContentServiceInner {
             logins: ClientLogins::new(&public.parts().shutdown),
             failed_names: FailedNames::default(),
+            hangs: Default::default(),
             storage_probe: Arc::new(Semaphore::new(1)),
             resolver,
             public,

@@ -1,8 +1,7 @@
 //! Why a request has got its answer. The debug log and the record of the pull show the name.
 
-use darner_mirror_resolve::names::PublicContent;
+use darner_proto::peer::RegistryOutage;
 use darner_proto::peer::RegistryOutage::{Down, Limiting, RefusingEveryone};
-use darner_proto::peer::{FailureCause, RegistryOutage};
 use darner_proto::pulls::{EARLIER_GRANT, OPENED_IN_OUTAGE};
 
 /// The table at the end of this file explains each.
@@ -20,7 +19,8 @@ pub enum ResolutionReason {
     OpenedInOutage,
     WithdrawnBeforeOutage,
     HoldersDisagree,
-    ManifestNotOpen,
+    OnlyOneHolder,
+    SentToRegistry,
     CheckPending,
     ChallengeRemembered,
     ChallengeOfRegistry,
@@ -37,17 +37,6 @@ pub enum ResolutionReason {
     StorageUnreachable,
     NotMirrored,
     Blocked,
-}
-
-impl ResolutionReason {
-    /// The reason for a public answer that stands for the client.
-    pub(crate) fn of_public(found: &PublicContent) -> Self {
-        if found.stale {
-            Self::Stale(found.outage.and_then(FailureCause::outage))
-        } else {
-            Self::Public
-        }
-    }
 }
 
 /// Gives each reason its name and its row in the manual.
@@ -79,7 +68,7 @@ reasons! {
     Self::Stale(None) => "stale_unconfirmed", "The registry did not confirm the name in time, so the client got the last known public image.";
     Self::PublicInPlaceOfOwn => "public_after_own_request_failed", "The request with the client's credentials failed, so the client got the public image.";
     Self::TokenServiceFails => "public_while_token_service_fails", "The registry's token service fails, so the client got the public image without logging in.";
-    Self::EarlierGrant => EARLIER_GRANT, "The registry fails, and the client had access to this private repository within the last hour.";
+    Self::EarlierGrant => EARLIER_GRANT, "The registry fails, and it has resolved this private image for the same credentials within the last hour.";
     Self::OpenedInOutage => OPENED_IN_OUTAGE, "The registry is down, and `open_in_outage` lists this private repository.";
     Self::ChallengeOfRegistry => "challenge_from_registry", "The registry has asked the client to log in.";
     Self::ChallengeRemembered => "challenge_remembered", "The registry has recently asked for a login for this repository, so the mirror did too.";
@@ -95,9 +84,10 @@ reasons! {
     Self::NotHeld(Some(Limiting)) => "not_held_registry_limiting", "The registry responds with 429, and no node can serve the name as public.";
     Self::NotHeld(Some(RefusingEveryone)) => "not_held_registry_refusing_everyone", "A public registry refuses all clients, and no node can serve the name as public.";
     Self::NotHeld(None) => "not_held_without_answer", "The registry failed in another way or did not respond in time, and no node can serve the name as public.";
-    Self::WithdrawnBeforeOutage => "withdrawn_before_outage", "`open_in_outage` lists the repository, but the registry had withdrawn the name before the outage.";
-    Self::HoldersDisagree => "holders_disagree_in_outage", "Only containerd's image names are known for the tag, and they differ between nodes.";
-    Self::ManifestNotOpen => "manifest_not_open_in_outage", "The tag is known in an outage, but no node gives out its manifest.";
+    Self::WithdrawnBeforeOutage => "withdrawn_before_outage", "The registry fails, and had withdrawn the name before.";
+    Self::HoldersDisagree => "holders_disagree_in_outage", "The registry fails, and the tag may have moved: a node has a newer record of another image.";
+    Self::OnlyOneHolder => "one_holder_in_outage", "The registry fails, and only one other mirror knows the tag. That is enough if `open_in_outage` lists the repository.";
+    Self::SentToRegistry => "sent_to_registry", "The registry has failed the mirror, so the runtime was sent to try it before it gets a held tag.";
     Self::Undescribed => "granted_but_undescribed", "The registry has accepted the client, but did not report the content's digest and size.";
     Self::ManifestFailed => "manifest_of_pull_failed", "The manifest of the same pull has just failed.";
     Self::Unproved => "not_sent_by_this_registry", "The node holds the content, but has no proof that this registry serves it.";

@@ -6,11 +6,14 @@ use darner_mirror_upstream::{NO_REFERRERS, RequestBudget, referrers_tag};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::media_type::OCI_INDEX;
+use darner_proto::outage::choice::choose_tag;
+use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use crate::{Caller, ContentService, ResolveError};
+use crate::outage::ListedSearch;
+use crate::{Caller, ContentService, RegistryFailure, ResolveError};
 
 impl ContentService {
     /// The index of what was imported with `subject`; `None` if that is not imported.
@@ -73,20 +76,34 @@ impl ContentService {
         subject: &Digest,
         deadline: Instant,
     ) -> Option<Bytes> {
-        let list = target(subject)?;
-        let last = timeout_at(
-            deadline,
-            self.0
-                .resolver
-                .last_known(repository, &list, FailureCause::Unreachable),
-        )
-        .await;
-        match last.ok().flatten() {
-            Some(last) => Some(last.content),
-            None => Box::pin(self.is_open_in_outage(repository, *subject, deadline))
-                .await
-                .then(|| NO_REFERRERS.into()),
-        }
+        let list = ClaimQuestion::new(repository, &Reference::Tag(referrers_tag(subject)?));
+        let (resolver, subject) = (
+            &self.0.resolver,
+            ResolveTarget::Manifest(Reference::Digest(*subject)),
+        );
+        let last = async {
+            let trust = resolver.tag_trust(repository, self.opens_in_outage(repository));
+            match choose_tag(&resolver.search_tag(&list, Vec::new()).await, trust) {
+                Ok(record) => Some(
+                    resolver
+                        .held(repository, &subject.by_digest(record.digest))
+                        .await?
+                        .content,
+                ),
+                Err(_) => {
+                    let upstream = resolver
+                        .upstreams()
+                        .get(&repository.registry)
+                        .filter(|_| self.opens_in_outage(repository))?;
+                    let failure = RegistryFailure::new(FailureCause::TimedOut, true);
+                    let opened = ListedSearch::new(self, &upstream, repository, &failure)
+                        .find(&subject)
+                        .await;
+                    opened.ok()?.map(|_| NO_REFERRERS.into())
+                }
+            }
+        };
+        timeout_at(deadline, Box::pin(last)).await.ok()?
     }
 }
 

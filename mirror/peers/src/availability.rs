@@ -147,9 +147,12 @@ async fn public(
     let blob = serving
         .resolver
         .look_up(&repository, &target, Asker::Client, &budget);
-    let LookupAnswer::Found(found) = blob.await else {
-        return Err(PieceRefusal::NotHeld);
+    let found = match blob.await {
+        LookupAnswer::Found(found) => Some(found),
+        LookupAnswer::Unavailable(_) => serving.resolver.held(&repository, &target).await,
+        LookupAnswer::Refused(_) | LookupAnswer::Removed(_) => None,
     };
+    let found = found.ok_or(PieceRefusal::NotHeld)?;
     if found.size != size {
         return Err(Invalid::new("size", "is not the content's").into());
     }

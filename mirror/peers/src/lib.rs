@@ -34,7 +34,7 @@ use darner_mirror_exchange::uploads::{Holding, UploadChildId};
 use darner_mirror_http::{BodyOutlet, HttpServer, ListenerSecurity, UntilSent};
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_limits::connections;
-use darner_mirror_resolve::names::Resolver;
+use darner_mirror_resolve::names::{Resolver, digest_of};
 use darner_mirror_resolve::senders::resolve_response;
 use darner_mirror_store::{ContentStore, StoredContent};
 use darner_mirror_swarm::peers::{SENDERS, is_multiplexed, operation};
@@ -46,8 +46,8 @@ use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
-    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, Priority, RegistryOutage,
-    ResolveReply, ResolveRequest, ResolveTarget, THROTTLED, WINDOW,
+    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, Priority, ResolveReply,
+    ResolveRequest, ResolveTarget, THROTTLED, WINDOW,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -179,6 +179,7 @@ pub fn server(
             &format!("{PATH_PREFIX}/tasks/{{task}}/excerpt"),
             post(proofs::excerpt),
         )
+        .route(&format!("{PATH_PREFIX}/claims"), post(outage::claims))
         .route(&format!("{PATH_PREFIX}/outage"), post(outage::answer))
         .route(&format!("{PATH_PREFIX}/registry"), post(outage::registry))
         .route(
@@ -416,12 +417,15 @@ async fn resolve(
         // Otherwise any member could make all nodes back off from a registry.
         request.backoff = Duration::ZERO;
     }
-    let repository = request.repository.clone();
+    let (registry, is_by_digest) = (
+        request.repository.registry.clone(),
+        digest_of(&request.target).is_some(),
+    );
     let reply = serving.resolver.answer(request).await;
-    if let ResolveReply::Unavailable { failure, .. } = &reply
-        && failure.cause.outage() == Some(RegistryOutage::Down)
-    {
-        serving.content.probe_after_failure(&repository);
+    if is_by_digest && let ResolveReply::Unavailable { failure, .. } = &reply {
+        serving
+            .content
+            .probe_after_failure(&registry, failure.cause);
     }
     Ok(resolve_response(&serving.store, &reply).into_response())
 }

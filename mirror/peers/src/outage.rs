@@ -1,14 +1,30 @@
-//! Answers other nodes that need [private content in an outage](darner_mirror_content::outage).
+//! Answers other nodes about held names, failing registries and [private content in an outage](darner_mirror_content::outage).
 
 use axum::body::Body;
 use axum::extract::{Path, State};
 use darner_proto::digest::Digest;
 use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::ResolveRequest;
 use darner_proto::wire;
 use prost::Message as _;
 
 use crate::{MAX_REQUEST, PeerServerState, PieceRefusal, message};
+
+/// `POST /claims`
+pub(crate) async fn claims(
+    State(serving): State<PeerServerState>,
+    body: Body,
+) -> Result<Vec<u8>, PieceRefusal> {
+    let question: wire::ClaimQuestion = message(body, MAX_REQUEST).await?;
+    let question = ClaimQuestion::try_from(question)?;
+    serving.check_repository(&question.repository)?;
+    Ok(serving
+        .content
+        .answer_claims(&question)
+        .await
+        .encode_to_vec())
+}
 
 /// `POST /outage`
 pub(crate) async fn answer(

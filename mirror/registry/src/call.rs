@@ -8,6 +8,7 @@ use darner_proto::peer::FailureCause;
 use darner_proto::pulls::PullProblem;
 use tokio::time::Instant;
 
+use crate::entries::MirrorEntry;
 use crate::logins::SentLogin;
 use crate::refusal::{OciErrorCode, RegistryRefusal};
 use crate::request::{ContentRequest, RequestedObject};
@@ -15,6 +16,7 @@ use crate::request::{ContentRequest, RequestedObject};
 #[derive(Debug)]
 pub(crate) struct RegistryCall<'a> {
     pub(crate) request: &'a ContentRequest,
+    pub(crate) entry: MirrorEntry,
     pub(crate) method: &'a Method,
     pub(crate) path: &'a str,
     pub(crate) headers: &'a HeaderMap,
@@ -79,9 +81,10 @@ impl RegistryCall<'_> {
             FailureCause::Pending => FailureCause::TimedOut,
             cause => cause,
         };
+        let repository = &self.request.repository;
         self.unavailable_by(
             &format!(
-                "{cause}, and the content is not held here, or is private. An outage is covered for public images that any node has pulled, within tag_stale if that is set, and for private ones in open_in_outage"
+                "{cause}, and no node can serve this image in its place. If the image is private or only one node has it, add {repository} to open_in_outage (on Kubernetes, in the ConfigMap darner-outage)"
             ),
             problem,
         )

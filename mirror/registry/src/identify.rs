@@ -20,6 +20,7 @@ use darner_proto::pulls::PullProblem;
 use darner_service::traces::TraceParent;
 
 use crate::call::RegistryCall;
+use crate::entries::MirrorEntry;
 use crate::logins::SentLogin;
 use crate::request::{self, ContentRequest, RequestedObject};
 use crate::{RegistryFront, challenge, staying};
@@ -121,6 +122,11 @@ impl IdentifiedRequest {
     pub(crate) fn call<'a>(&'a self, parts: &'a Parts) -> RegistryCall<'a> {
         RegistryCall {
             request: &self.request,
+            entry: match parts.extensions.get() {
+                Some(entry) => *entry,
+                None if self.request.is_first_entry => MirrorEntry::First,
+                None => MirrorEntry::Last,
+            },
             method: &parts.method,
             path: parts.uri.path(),
             headers: &parts.headers,

@@ -6,10 +6,12 @@
 //! The responses are chosen by how clients were observed to react. What cannot be served is refused
 //! so that the client falls back to the registry (404 for a blob, 503 for anything else, never 429)
 //! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection. [`staying`] has the
-//! exception for clients that do not fall back.
+//! exception for clients that do not fall back. A name that the cluster holds may take longer, and [`entries`] lets the runtime try the
+//! registry before it gets a held tag.
 
 mod call;
 mod challenge;
+mod entries;
 mod forward;
 mod holders;
 mod identify;
@@ -67,6 +69,7 @@ pub struct RegistryFront {
     /// Whether connections cannot be read by other machines.
     is_confidential: bool,
     logins: Logins,
+    first_tries: entries::FirstTries,
     /// Set for the listener for [`pods`].
     is_public_only: bool,
 }
@@ -125,6 +128,7 @@ impl RegistryFront {
             takes_unnamed,
             is_confidential: is_loopback_listener || settings.tls,
             logins: logins.map_err(RegistryError::Logins)?,
+            first_tries: Default::default(),
             is_public_only: false,
         })
     }

@@ -16,6 +16,9 @@ use http::request::Parts;
 
 use crate::refusal::{OciErrorCode, RegistryRefusal};
 
+/// Follows the registry in the path of the [first entry](crate::entries), for clients that can put nothing before `/v2`.
+const FIRST_ENTRY: &str = "darner__first/";
+
 /// A request for something in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ContentRequest {
@@ -25,6 +28,8 @@ pub(crate) struct ContentRequest {
     pub(crate) namespace: Option<String>,
     /// The other query parameters, encoded again.
     pub(crate) query: Option<String>,
+    /// The name begins with [`FIRST_ENTRY`].
+    pub(crate) is_first_entry: bool,
 }
 
 pub(crate) use darner_mirror_upstream::RequestedObject;
@@ -130,6 +135,9 @@ where
         object: object.parse()?,
         namespace,
         query,
+        is_first_entry: name
+            .split_once('/')
+            .is_some_and(|(_, rest)| rest.starts_with(FIRST_ENTRY)),
     })
 }
 
@@ -274,6 +282,7 @@ where
             message,
         ));
     }
+    let name = name.strip_prefix(FIRST_ENTRY).unwrap_or(name);
     let name = if registry.as_str() == DOCKER_HUB && !name.contains('/') {
         format!("{DOCKER_HUB_LIBRARY}{name}")
     } else {

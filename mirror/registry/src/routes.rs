@@ -12,6 +12,7 @@ use darner_mirror_frontend::layers::metrics::RequestKind;
 use http::Response;
 use tower::util::MapResponseLayer;
 
+use crate::entries::MirrorEntry;
 use crate::identify::{Proxied, identify, refuse_busy};
 use crate::no_content::{ping, unknown_path};
 use crate::{RegistryFront, holders, logins, serve};
@@ -19,8 +20,12 @@ use crate::{RegistryFront, holders, logins, serve};
 impl RegistryFront {
     /// The routes at the mirror's own address.
     pub fn routes(self: &Arc<Self>) -> Router {
-        let routes = self
-            .distribution_api()
+        let with_entry = |routes: Router<_>, (path, entry)| {
+            routes.nest(path, self.distribution_api().layer(Extension(entry)))
+        };
+        let routes = MirrorEntry::PATHS
+            .into_iter()
+            .fold(self.distribution_api(), with_entry)
             .route("/token", any(logins::serve_token))
             .route("/token/{*registry}", any(logins::serve_token))
             .route("/holders/{*digest}", any(holders::serve));

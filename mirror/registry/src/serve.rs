@@ -17,6 +17,7 @@ use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, LookupFailure, RegistryOutage, ResolveTarget};
 use darner_proto::pulls::PullProblem;
+use darner_proto::timeouts;
 use tokio::time::Instant;
 
 use crate::RegistryFront;
@@ -34,11 +35,7 @@ pub(crate) async fn serve(request: Request<Body>) -> Response<Body> {
     let identified = IdentifiedRequest::of(&parts);
     let front = &identified.front;
     let call = identified.call(&parts);
-    let reply = if front.stays(&call) {
-        Box::pin(front.serve_staying(&call)).await
-    } else {
-        Box::pin(front.serve_content(&call)).await
-    };
+    let reply = front.serve_at_entry(&call).await;
     front
         .complete(
             &parts,
@@ -119,6 +116,9 @@ impl RegistryFront {
         }
         match resolved {
             Ok(content) => {
+                if let Some(reply) = self.send_to_registry(call, &content) {
+                    return reply;
+                }
                 self.record_lookup(call, &content, asked_at.elapsed());
                 self.send(call, &content).await
             }
@@ -135,7 +135,11 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         target: &ResolveTarget,
     ) -> Result<Descriptor, ResolveError> {
-        let (repository, caller) = (&call.request.repository, self.caller(call));
+        let repository = &call.request.repository;
+        let caller = Caller {
+            failure: self.take_first_failure(call),
+            ..self.caller(call)
+        };
         let (resolved, reason) = self
             .content
             .resolve_explained(repository, target, caller)
@@ -159,6 +163,7 @@ impl RegistryFront {
             may_send_passwords: self.is_confidential,
             is_own_client: !self.is_public_only,
             budget: call.budget.clone(),
+            failure: None,
         }
     }
 
@@ -240,7 +245,13 @@ impl RegistryFront {
             client,
             multipart: true,
             can_restart: false,
-            deadline: call.deadline(),
+            // The wait for the registry may have outlasted the deadline.
+            deadline: match blob.failure {
+                Some(_) => call
+                    .deadline()
+                    .max(Instant::now() + timeouts::SLOW_REGISTRY),
+                None => call.deadline().max(Instant::now() + timeouts::HELD_RECORD),
+            },
             outlet: call.outlet,
             pull: call.pull,
         };
@@ -282,13 +293,19 @@ impl RegistryFront {
             ResolveError::Refused(refusal) => self.pass_refusal(call, refusal),
             ResolveError::AccessUnknown(cause) => {
                 self.failed(RequestFailure::Forwarding);
-                let why = cause.map_or_else(String::new, |cause| match cause.outage() {
-                    Some(RegistryOutage::Down) => format!(": {cause}. An outage is covered for private images in open_in_outage that any node holds"),
-                    _ => format!(": {cause}"),
-                });
                 let problem = cause.and_then(|cause| self.connect_problem(call, cause));
-                Err(call
-                    .unavailable_by(&format!("access to it cannot be checked now{why}"), problem))
+                Err(match cause {
+                    Some(cause)
+                        if cause.outage() == Some(RegistryOutage::Down)
+                            || cause == FailureCause::Pending =>
+                    {
+                        call.not_held(cause, problem)
+                    }
+                    Some(cause) => {
+                        call.unavailable(&format!("access to it cannot be checked now: {cause}"))
+                    }
+                    None => call.unavailable("access to it cannot be checked now"),
+                })
             }
             ResolveError::Unavailable(LookupFailure { cause, detail }) => {
                 let ContentRequest {

@@ -93,15 +93,15 @@ impl PrivateAccess {
         &self.links
     }
 
-    /// Identifies the client that sent this `Authorization` header.
-    fn grant_key(&self, repository: &Repository, credential: &HeaderValue) -> GrantKey {
+    /// Identifies a client by its `Authorization` header, or by the fingerprint of its account.
+    fn grant_key(&self, repository: &Repository, credential: &[u8]) -> GrantKey {
         let mut context = hmac::Context::with_key(&self.key);
         for part in [repository.registry.as_str(), repository.name.as_str()] {
             // The length keeps different pairs of names from having the same bytes.
             context.update(&(part.len() as u64).to_be_bytes());
             context.update(part.as_bytes());
         }
-        context.update(credential.as_bytes());
+        context.update(credential);
         let mut key = [0; 32];
         key.copy_from_slice(context.sign().as_ref());
         GrantKey(key)

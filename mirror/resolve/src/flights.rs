@@ -1,8 +1,8 @@
 //! Coalesces concurrent look-ups or checks of the same key into one (single flight).
 //!
 //! A caller joins only a look-up that begins after the caller has arrived: an earlier one may miss a push. All callers
-//! that arrive during a look-up share the next one, which begins when the earlier ones have ended or are
-//! overdue, and after `max_wait` at the latest.
+//! that arrive during a look-up share the next one, which begins when the earlier ones have ended, and after
+//! `max_wait` at the latest.
 //!
 //! A look-up continues after its callers have left. So if a registry is slower than the clients' timeout, the next
 //! client still gets the answer.
@@ -12,10 +12,9 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_upstream::RequestBudget;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Shared, WeakShared};
+use futures_util::future::{BoxFuture, Shared, WeakShared, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -26,46 +25,8 @@ const MAX_DETACHED: usize = 1000;
 /// The timeout for a look-up without callers.
 const DETACHED_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One look-up, shared by all its callers. It counts against the budget of the first.
-#[derive(Clone)]
-pub(crate) struct Flight<T: Clone> {
-    answer: Shared<BoxFuture<'static, T>>,
-    budget: RequestBudget,
-    /// It is overdue when the look-up is.
-    caller: Option<RequestBudget>,
-}
-
-impl<T: Clone> Flight<T> {
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.budget.is_overdue()
-    }
-
-    pub(crate) fn reporting_to(self, caller: &RequestBudget) -> Self {
-        Self {
-            caller: Some(caller.clone()),
-            ..self
-        }
-    }
-}
-
-impl<T: Clone + Send + Sync + 'static> IntoFuture for Flight<T> {
-    type Output = T;
-    type IntoFuture = BoxFuture<'static, T>;
-
-    fn into_future(mut self) -> Self::IntoFuture {
-        Box::pin(async move {
-            tokio::select! {
-                biased;
-                answer = &mut self.answer => return answer,
-                () = self.budget.until_overdue() => {}
-            }
-            if let Some(caller) = &self.caller {
-                caller.report_overdue();
-            }
-            self.answer.await
-        })
-    }
-}
+/// One look-up, shared by all its callers.
+pub(crate) type Flight<T> = Shared<BoxFuture<'static, T>>;
 
 /// Look-ups in progress, by key. Clones share them.
 #[derive(Debug)]
@@ -88,17 +49,6 @@ struct FlightEntry<T: Clone> {
     /// `None` while the look-up waits for its turn.
     began: Option<Instant>,
     flight: WeakShared<BoxFuture<'static, T>>,
-    budget: RequestBudget,
-}
-
-impl<T: Clone> FlightEntry<T> {
-    fn upgrade(&self) -> Option<Flight<T>> {
-        Some(Flight {
-            answer: self.flight.upgrade()?,
-            budget: self.budget.clone(),
-            caller: None,
-        })
-    }
 }
 
 impl<K, T> Flights<K, T>
@@ -122,47 +72,21 @@ where
         let live = self.live.lock();
         let oldest = live.flights.get(key)?.first()?;
         let began = oldest.began.filter(|began| *began < since)?;
-        Some((began, oldest.upgrade()?))
+        Some((began, oldest.flight.upgrade()?))
     }
 
     /// The look-up for `key` that was added last.
     pub(crate) fn latest(&self, key: &K) -> Option<Flight<T>> {
-        self.live.lock().flights.get(key)?.last()?.upgrade()
+        self.live.lock().flights.get(key)?.last()?.flight.upgrade()
     }
 
-    /// Joins a look-up for `key` that begins at `since` or later. If there is none, `lookup` becomes it.
-    pub(crate) fn join<F: Future<Output = T> + Send + 'static>(
-        &self,
-        (key, since): (K, Instant),
-        max_wait: Duration,
-        budget: &RequestBudget,
-        lookup: impl FnOnce(RequestBudget) -> F,
-    ) -> Flight<T> {
-        let own = budget.with_own_signal();
-        let lookup = lookup(own.clone()).boxed();
-        self.join_if(key, Some(since), max_wait, (own, lookup))
-            .reporting_to(budget)
-    }
-
-    /// Joins any look-up for `key`, also one that began earlier. If there is none, `lookup` becomes it.
-    pub(crate) fn join_any<F: Future<Output = T> + Send + 'static>(
-        &self,
-        key: K,
-        budget: &RequestBudget,
-        lookup: impl FnOnce(RequestBudget) -> F,
-    ) -> Flight<T> {
-        let own = budget.with_own_signal();
-        let lookup = lookup(own.clone()).boxed();
-        self.join_if(key, None, Duration::ZERO, (own, lookup))
-            .reporting_to(budget)
-    }
-
-    fn join_if(
+    /// Joins a look-up for `key` that begins at `since` or later, or with `None` any. If there is none, `lookup` becomes it.
+    pub(crate) fn join(
         &self,
         key: K,
         since: Option<Instant>,
         max_wait: Duration,
-        (budget, lookup): (RequestBudget, BoxFuture<'static, T>),
+        lookup: BoxFuture<'static, T>,
     ) -> Flight<T> {
         let mut live = self.live.lock();
         live.next += 1;
@@ -171,19 +95,18 @@ where
         let later = entries
             .iter()
             .filter(|entry| entry.began.is_none_or(|began| Some(began) >= since))
-            .find_map(|entry| entry.upgrade());
+            .find_map(|entry| entry.flight.upgrade());
         if let Some(flight) = later {
             return flight;
         }
-        let earlier = entries.iter().filter_map(|entry| entry.upgrade());
-        let turn = wait_for_turn(earlier.collect(), max_wait);
+        let earlier = join_all(entries.iter().filter_map(|entry| entry.flight.upgrade()));
         let guard = FlightGuard {
             live: self.live.clone(),
             key,
             number,
         };
         let flight = async move {
-            turn.await;
+            let _ = timeout(max_wait, earlier).await;
             guard.begin();
             lookup.await
         }
@@ -193,14 +116,9 @@ where
             number,
             began: None,
             flight,
-            budget: budget.clone(),
         }));
         drop(live);
-        let flight = Flight {
-            answer: flight,
-            budget,
-            caller: None,
-        };
+
         self.detach(flight.clone());
         flight
     }
@@ -213,23 +131,11 @@ where
         self.shutdown.spawn(async move {
             let _permit = permit;
             tokio::select! {
-                _ = timeout(DETACHED_TIMEOUT, flight.answer) => {}
+                _ = timeout(DETACHED_TIMEOUT, flight) => {}
                 () = shutdown.draining() => {}
             }
         });
     }
-}
-
-async fn wait_for_turn<T: Clone>(earlier: Vec<Flight<T>>, max_wait: Duration) {
-    let all = async {
-        for flight in earlier {
-            tokio::select! {
-                _ = flight.answer => {}
-                () = flight.budget.until_overdue() => {}
-            }
-        }
-    };
-    let _ = timeout(max_wait, all).await;
 }
 
 /// Takes a look-up off the list when it has ended or was dropped.

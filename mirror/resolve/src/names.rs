@@ -1,20 +1,19 @@
 //! Finds out what anonymous clients get for a tag or a digest, and so whether content is public.
 //!
 //! Only content that upstream serves anonymously is recorded and shared. Whether such an answer stands for a client is
-//! decided by the content service. One node, the repository's *owner*, asks upstream for the whole cluster. The
-//! other nodes cache its answers, so that each can answer alone during an outage.
+//! decided by the content service. One node, the repository's first *owner*, asks upstream for the whole cluster.
 //!
 //! A look-up uses this node's record if it is fresh. By default a tag's record never is: each look-up has upstream checked,
 //! and [`coalescing`] keeps that to about one request at a time. A request goes on however long it takes; each caller has
-//! its own timeout.
+//! its own timeout. If the look-up fails, the caller may [`search`] for what the cluster holds.
 //!
 //! | module | its job |
 //! |---|---|
-//! | [`lookup`] | asks the owners, the registry and the records in turn |
-//! | [`registry`], [`refusals`] | the requests of one check at the registry, and what they mean |
-//! | [`outage_probe`], [`knowledge`] | tell an outage from a refusal, and give probes their manifests |
-//! | [`last_known`], [`whole_image`] | collect the nodes' records after a failure |
+//! | [`lookup`] | asks the owners and the registry |
+//! | [`registry`] | the requests of one check at the registry |
+//! | [`search`] | collects the nodes' records after a failure |
 //! | [`renewal`], [`learning`] | keep the names of held images ready for an outage |
+//! | [`knowledge`] | gives probes their manifests |
 //! | [`nodes`], [`owners`] | other nodes, and which of them are trusted |
 //! | [`records`], [`freshness`], [`withdrawals`] | this node's store |
 
@@ -23,20 +22,20 @@ mod children;
 mod coalescing;
 mod freshness;
 mod knowledge;
-mod last_known;
+
 mod learning;
 mod lookup;
 mod nodes;
-mod outage_probe;
+
 mod owners;
 mod records;
-mod refusals;
+
 mod registry;
 mod renewal;
-mod sources;
+mod search;
 #[cfg(test)]
 pub(crate) mod tests;
-mod whole_image;
+
 mod withdrawals;
 
 use std::sync::Arc;
@@ -48,10 +47,12 @@ use darner_mirror_upstream::{RequestBudget, Upstreams};
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::outage::choice::ClaimedRecord;
 use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
@@ -59,7 +60,7 @@ use crate::flights::Flights;
 pub use answer::digest_of;
 pub use answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
 pub use children::links;
-use coalescing::{NODE_PACING, UPSTREAM_PACING};
+use coalescing::NODE_PACING;
 pub use freshness::MAX_STALE_AGE;
 use knowledge::NodeKnowledge;
 pub use learning::{LearnImageOutcome, RuntimeManifest};
@@ -68,7 +69,7 @@ use records::{Records, StalenessLimit};
 use registry::{CheckMethod, RegistryChecks};
 use renewal::RenewalChecks;
 pub use renewal::{HeldName, RENEWAL_INTERVAL, RenewalOutcome};
-pub use whole_image::{ImageParts, state_of_image};
+pub use search::Claims;
 
 /// As a size in the store.
 pub const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
@@ -81,11 +82,10 @@ pub struct Resolver {
     nodes: Arc<OtherNodes>,
     registry: RegistryChecks,
     lookups: Arc<Flights<(Repository, ResolveTarget, Asker), LookupAnswer>>,
-    /// Copies of another seed's records. They cause no request to the registry, which would cause the next copy.
-    copies: Arc<Flights<(Repository, ResolveTarget), LookupAnswer>>,
     renewals: Arc<RenewalChecks>,
     knowledge: Arc<NodeKnowledge>,
     starting_until: Instant,
+    takes_tags_only_from_seeds: bool,
 }
 
 /// The program that a look-up is for.
@@ -117,7 +117,6 @@ impl Resolver {
             swarm: swarm.clone(),
             peers,
             shutdown: shutdown.clone(),
-            takes_tags_only_from_seeds,
         };
         let knowledge = Arc::new(NodeKnowledge {
             nodes: nodes.clone(),
@@ -129,9 +128,9 @@ impl Resolver {
             registry: RegistryChecks::new(&nodes),
             nodes: Arc::new(nodes),
             lookups: Arc::new(Flights::new(shutdown)),
-            copies: Arc::new(Flights::new(shutdown)),
             renewals: Arc::default(),
             starting_until: Instant::now() + STARTUP_GRACE,
+            takes_tags_only_from_seeds,
         }
     }
 
@@ -156,7 +155,6 @@ impl Resolver {
             if let LookupAnswer::Found(found) = &answer
                 && asker == Asker::ClientWithGet
                 && digest_of(target).is_none()
-                && !found.stale
                 && records
                     .confirmed_for(repository, &found.digest)
                     .await
@@ -183,7 +181,12 @@ impl Resolver {
         Box::pin(async move {
             // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
             let is_seed = self.nodes.swarm.me().role == Role::Seed;
-            self.search(repository, target, asker, !is_seed, budget)
+            let owners = if is_seed {
+                Vec::new()
+            } else {
+                self.nodes.owners(repository, target)
+            };
+            self.look_up_at(&owners, (repository, target), asker, budget)
                 .await
         })
     }
@@ -196,21 +199,31 @@ impl Resolver {
         asker: Asker,
         budget: &'a RequestBudget,
     ) -> BoxFuture<'a, LookupAnswer> {
-        Box::pin(async move { self.search(repository, target, asker, false, budget).await })
+        Box::pin(self.look_up_at(&[], (repository, target), asker, budget))
     }
 
-    /// The last known answer, from this node or another, for a caller whose own request has failed.
-    pub fn last_known<'a>(
+    /// Records that the registry has named `digest` for an anonymous request of the tag.
+    pub fn keep_named(&self, repository: &Repository, tag: &Tag, digest: Digest, at_ms: u64) {
+        self.nodes
+            .records
+            .keep_tag(repository, tag, &ClaimedRecord::new(digest, at_ms));
+    }
+
+    /// Without seeds a look-up asks no other node about a tag, although the owners may have a route that this node lacks.
+    pub fn have_mirrors_look_up<'a>(
         &'a self,
         repository: &'a Repository,
         target: &'a ResolveTarget,
-        cause: FailureCause,
-    ) -> BoxFuture<'a, Option<PublicContent>> {
-        Box::pin(self.nodes.last_known(repository, target, cause.into()))
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if !self.has_seeds(repository) {
+                self.nodes.have_owners_recheck(repository, target).await;
+            }
+        })
     }
 
     pub fn takes_tags_only_from_seeds(&self) -> bool {
-        self.nodes.takes_tags_only_from_seeds
+        self.takes_tags_only_from_seeds
     }
 
     /// Whether a seed has a part in the repository.
@@ -223,12 +236,13 @@ impl Resolver {
         self.nodes.records.has_record(repository, target)
     }
 
-    /// Whether a 404 for `target` may be that of a gateway without a route, and the cluster has something to serve in its place.
-    pub async fn is_unrouted(&self, repository: &Repository, target: &ResolveTarget) -> bool {
-        let Some(upstream) = self.nodes.records.upstream(repository) else {
-            return false;
-        };
-        self.nodes.is_held(repository, target, true).await && upstream.check_route().await.is_err()
+    /// Whether this node or another may have a public record of `target`.
+    pub fn may_be_held<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(self.nodes.is_held(repository, target, RefusalKind::Target))
     }
 
     /// Whether anonymous clients were given any content of the repository, and have not been refused it since.
@@ -283,12 +297,11 @@ impl Resolver {
                 ResolveTarget::Manifest(Reference::Tag(tag.clone())),
                 Asker::Client,
             );
-            drop(self.lookups.join(
-                (key.clone(), Instant::now()),
-                NODE_PACING,
-                &background_budget(),
-                |budget| self.clone().run(key, budget),
-            ));
+            let lookup = self.clone().run(key.clone(), background_budget());
+            drop(
+                self.lookups
+                    .join(key, Some(Instant::now()), NODE_PACING, lookup),
+            );
         }
     }
 
@@ -301,90 +314,32 @@ impl Resolver {
                 Some(attempts) => RequestBudget::of_share(deadline, attempts),
                 None => RequestBudget::until(deadline),
             };
-            let answer = match request.mode {
-                ResolveMode::Owner => {
-                    let key = (repository.clone(), target.clone(), Asker::Peer);
-                    let answer = match self
-                        .lookups
-                        .latest(&key)
-                        .filter(|_| request.attempts == Some(0))
-                    {
-                        Some(running) => timeout_at(deadline, running).await,
-                        None => {
-                            timeout_at(
-                                deadline,
-                                self.join(repository, target, Asker::Peer, &budget),
-                            )
-                            .await
-                        }
-                    };
-                    answer.unwrap_or_else(|_| FailureCause::Pending.into())
+            let key = (repository.clone(), target.clone(), Asker::Peer);
+            let running = self
+                .lookups
+                .latest(&key)
+                .filter(|_| request.attempts == Some(0));
+            let answer = match (request.mode, running) {
+                (ResolveMode::Owner, Some(running)) => running.boxed(),
+                (ResolveMode::Owner, None) => {
+                    self.join(repository, target, Asker::Peer, &budget).boxed()
                 }
-                ResolveMode::Renew(held) => {
-                    let answer = timeout_at(
-                        deadline,
-                        Box::pin(self.answer_renewal(repository, target, held)),
-                    )
-                    .await;
-                    answer.unwrap_or_else(|_| FailureCause::Pending.into())
-                }
-                ResolveMode::Held => {
-                    self.held_only(repository, target, StalenessLimit::Stretched)
-                        .await
-                }
-                ResolveMode::Removed => {
-                    self.held_only(repository, target, StalenessLimit::Removed)
-                        .await
-                }
-                ResolveMode::OtherThan(newest) => {
-                    let found = match target {
-                        ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                            self.nodes
-                                .records
-                                .held_other_than(repository, tag, &newest)
-                                .await
-                        }
-                        _ => None,
-                    };
-                    found.map_or(FailureCause::Other.into(), LookupAnswer::Found)
-                }
-                ResolveMode::Moved(held) => {
-                    drop(
-                        timeout_at(
-                            deadline,
-                            Box::pin(self.nodes.keep_move(repository, target, held)),
-                        )
-                        .await,
-                    );
-                    FailureCause::Pending.into()
-                }
-                ResolveMode::Learn => {
-                    let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
-                    let (repository, target) = key.clone();
-                    let copy = async move { nodes.copy_from_seed(&repository, &target).await };
-                    drop(
-                        self.copies
-                            .join((key, Instant::now()), UPSTREAM_PACING, &budget, |_| copy),
-                    );
-                    FailureCause::Pending.into()
-                }
-                ResolveMode::Recheck => {
-                    let search = self.search(repository, target, Asker::Client, true, &budget);
-                    drop(timeout_at(deadline, search).await);
-                    FailureCause::Pending.into()
+                (ResolveMode::Held, _) => self
+                    .nodes
+                    .held_here(repository, target, StalenessLimit::Stretched)
+                    .boxed(),
+                (ResolveMode::Removed, _) => self
+                    .nodes
+                    .held_here(repository, target, StalenessLimit::Removed)
+                    .boxed(),
+                (ResolveMode::Recheck, _) => {
+                    self.look_up_alone(repository, target, Asker::Peer, &budget)
                 }
             };
-            let mut reply = answer.into();
+            let answer = timeout_at(deadline, answer).await;
+            let mut reply = answer.unwrap_or(FailureCause::Pending.into()).into();
             if let ResolveReply::Unavailable { withdrawal, .. } = &mut reply {
-                let records = &self.nodes.records;
-                // A tag that has moved cannot be renewed once the registry has deleted the holder's image.
-                let of_image = || match request.mode {
-                    ResolveMode::Renew(held) => {
-                        records.withdrawal(repository, &target.by_digest(held.digest))
-                    }
-                    _ => None,
-                };
-                *withdrawal = records.withdrawal(repository, target).or_else(of_image);
+                *withdrawal = self.nodes.records.withdrawal(repository, target);
             }
             reply
         })
@@ -425,25 +380,12 @@ impl Resolver {
     pub fn served_until_ms(&self, repository: &Repository, tag: Option<(&Tag, &TagRecord)>) -> u64 {
         self.nodes
             .records
-            .served_until_ms(repository, tag)
+            .served_until_ms(repository, tag, StalenessLimit::Stretched)
             .unwrap_or(0)
     }
 
     pub fn upstreams(&self) -> &Upstreams {
         &self.nodes.records.upstreams
-    }
-
-    async fn held_only(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        limit: StalenessLimit,
-    ) -> LookupAnswer {
-        let held = self.nodes.records.held(repository, target, limit).await;
-        held.map_or_else(
-            || LookupAnswer::Unavailable(FailureCause::Other.with_detail("nothing is held here")),
-            LookupAnswer::Found,
-        )
     }
 
     /// A look-up that concurrent callers share.
@@ -457,39 +399,40 @@ impl Resolver {
         let may_be_old =
             digest_of(target).is_some() || self.nodes.records.fresh_for_ms(repository) > 0;
         let key = (repository.clone(), target.clone(), asker);
-        let run = |budget| {
-            self.clone()
-                .run((repository.clone(), target.clone(), asker), budget)
-        };
+        let lookup = self.clone().run(key.clone(), budget.clone());
         coalescing::join(
             &self.lookups,
             (key, Instant::now()),
             (NODE_PACING, may_be_old),
-            budget,
-            run,
+            lookup,
         )
         .await
     }
 
-    async fn run(
+    fn run(
         self,
         (repository, target, asker): (Repository, ResolveTarget, Asker),
         budget: RequestBudget,
-    ) -> LookupAnswer {
-        // Another look-up may just have ended.
-        match self
-            .nodes
-            .records
-            .held(&repository, &target, StalenessLimit::Fresh)
-            .await
-        {
-            Some(found) => LookupAnswer::Found(found),
-            // Two nodes that each take the other for the owner would loop.
-            None => {
-                Box::pin(self.search(&repository, &target, asker, asker != Asker::Peer, &budget))
-                    .await
+    ) -> BoxFuture<'static, LookupAnswer> {
+        Box::pin(async move {
+            // Another look-up may just have ended.
+            if let Some(found) = self
+                .nodes
+                .records
+                .held(&repository, &target, StalenessLimit::Fresh)
+                .await
+            {
+                return LookupAnswer::Found(found);
             }
-        }
+            // Two nodes that each take the other for the owner would loop.
+            let owners = if asker == Asker::Peer {
+                Vec::new()
+            } else {
+                self.nodes.owners(&repository, &target)
+            };
+            self.look_up_at(&owners, (&repository, &target), asker, &budget)
+                .await
+        })
     }
 }
 

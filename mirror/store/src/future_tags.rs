@@ -27,10 +27,9 @@ impl ContentStore {
         let (mut records, mut changes, now) = (self.inner.records.lock(), Vec::new(), now_ms());
         for (repository, entry) in &mut records.repositories {
             for (tag, aged) in &mut entry.tags {
-                let earlier = aged.earlier.as_mut().map(|it| &mut it.checked_ms);
                 let times = [&mut aged.record.checked_ms, &mut aged.renewed_ms];
-                let times = times.into_iter().chain(earlier);
                 let demoted = times
+                    .into_iter()
                     .filter(|it| is_future(**it, now))
                     .map(|it| *it = DEMOTED_MS);
                 if demoted.fold(false, |_, ()| true) {

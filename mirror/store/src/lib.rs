@@ -25,7 +25,7 @@ mod check;
 mod claims;
 mod content;
 mod disk;
-mod earlier_tags;
+
 mod encoding;
 mod error;
 mod events;
@@ -321,14 +321,27 @@ impl ContentStore {
         tag: &Tag,
         record: &TagRecord,
     ) -> Result<(), StoreError> {
-        let earlier = self.earlier_after_move(repository, tag, &record.digest);
+        self.set_tag_vouching((repository, tag), record, true)
+    }
+
+    /// Like [`ContentStore::set_tag`], also for a record that [vouches for nothing](renewals).
+    pub fn set_tag_vouching(
+        &self,
+        (repository, tag): (&Repository, &Tag),
+        record: &TagRecord,
+        vouches: bool,
+    ) -> Result<(), StoreError> {
         self.inner.record(|records| {
             let known = records.tag(repository, tag, now_ms());
-            if known.is_none_or(|known| known.digest != record.digest) {
+            if known.is_none_or(|known| known.digest != record.digest)
+                || vouches != records.tag_vouches(repository, tag)
+            {
                 self.inner.name_changes.send_replace(());
             }
             let mut changes = records.set_tag(repository, tag, record, now_ms());
-            changes.extend(earlier.and_then(|it| records.set_earlier(repository, tag, it)));
+            if !vouches {
+                changes.extend(records.mark_unvouched(repository, tag));
+            }
             changes
         })
     }

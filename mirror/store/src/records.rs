@@ -9,11 +9,10 @@ use darner_proto::digest::Digest;
 use darner_proto::id;
 use darner_proto::name::{Repository, Tag};
 
-use super::earlier_tags::stored_earlier;
 use super::encoding::RepositoryRecord;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::protection::{UNPROTECTED_SHARE, stored_protection, with_protection};
-use super::renewals::stored_renewal;
+use super::renewals::{UNVOUCHED, stored_as_unvouched, stored_renewal};
 use super::withdrawals::Withdrawals;
 use super::{LinkRecord, TagRecord};
 
@@ -73,8 +72,8 @@ pub(super) struct AgedRecord<T> {
     pub(super) is_protected: bool,
     /// When a [renewal](super::renewals) has last confirmed a tag; 0 without one.
     pub(super) renewed_ms: u64,
-    /// A tag's [earlier record](super::earlier_tags).
-    pub(super) earlier: Option<Box<T>>,
+    /// A tag's record that [vouches for nothing](super::renewals).
+    pub(super) is_unvouched: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +114,7 @@ impl StoreRecords {
                 let aged = records.put_tag(&repository, tag, record);
                 aged.is_protected = stored_protection(value, &fields).unwrap_or(true);
                 aged.renewed_ms = stored_renewal(value, &fields);
-                aged.earlier = stored_earlier(value, &fields).map(Box::new);
+                aged.is_unvouched = stored_as_unvouched(value, &fields);
             }
         }
         for (key, value) in &loaded.links {
@@ -249,7 +248,7 @@ impl StoreRecords {
         let same = known.filter(|known| known.record.digest == record.digest);
         let aged = AgedRecord {
             renewed_ms: same.map_or(0, |same| same.renewed_ms),
-            earlier: same.and_then(|same| same.earlier.clone()),
+
             ..AgedRecord::replacing(known, record, self.age)
         };
         tags.entry(tag).insert_entry(aged).into_mut()
@@ -439,7 +438,7 @@ impl<T> AgedRecord<T> {
             set_at,
             is_protected: known.is_some_and(|known| known.is_protected),
             renewed_ms: 0,
-            earlier: None,
+            is_unvouched: false,
         }
     }
 
@@ -451,10 +450,10 @@ impl<T> AgedRecord<T> {
 impl AgedRecord<TagRecord> {
     pub(super) fn change(&self, repository: &Repository, tag: &Tag) -> IndexChange {
         let mut value = with_protection(self.record.encode(), self.is_protected);
-        if self.renewed_ms > 0 || self.earlier.is_some() {
+        if self.renewed_ms > 0 || self.is_unvouched {
             value.extend(self.renewed_ms.to_be_bytes());
         }
-        value.extend(self.earlier.iter().flat_map(|it| it.encode()));
+        value.extend(self.is_unvouched.then_some(UNVOUCHED));
         IndexChange::set(IndexTable::Tags, tag_key(repository, tag), value)
     }
 }

@@ -5,7 +5,10 @@
 //!
 //! Private tags have no renewals. Their field is set if a client with credentials got the digest while anonymous clients got another.
 //!
-//! The time follows the byte for protection in a stored tag. Versions up to 0.4.0 ignore it, and do not write it.
+//! A record that a node has taken on one other node's word, or from containerd's names, vouches for nothing in an outage.
+//!
+//! In a stored tag, the time may follow the byte for protection. One further byte marks a record that does not vouch. A longer
+//! rest is ignored: stores of 0.6.0 have the tag's previous record there.
 
 use std::cmp::Reverse;
 
@@ -14,8 +17,11 @@ use darner_proto::id::tag_key;
 use darner_proto::name::{Repository, Tag};
 use darner_service::clock::now_ms;
 
+use super::index::IndexChange;
+use super::records::StoreRecords;
 use super::{ContentStore, StoreError};
 
+pub(super) const UNVOUCHED: u8 = 1;
 /// Nodes find the holders of further tags by their repository.
 const MAX_ANNOUNCED_TAGS: usize = 2000;
 
@@ -35,8 +41,6 @@ pub struct ProtectedTag {
     /// When upstream named the digest for a pull, in Unix milliseconds.
     pub checked_ms: u64,
     pub renewed_ms: Option<u64>,
-    /// The digest of its [earlier record](super::earlier_tags).
-    pub earlier: Option<Digest>,
 }
 
 impl ContentStore {
@@ -50,6 +54,11 @@ impl ContentStore {
             .get(tag)?
             .renewed_ms;
         (renewed_ms > 0).then_some(renewed_ms)
+    }
+
+    /// Whether the tag has a record that vouches for its digest. One without a time is a name from containerd.
+    pub fn tag_vouches(&self, repository: &Repository, tag: &Tag) -> bool {
+        self.inner.records.lock().tag_vouches(repository, tag)
     }
 
     /// Records a renewal, if the tag's record has `digest`. Fails like [`ContentStore::set_tag`].
@@ -98,7 +107,6 @@ impl ContentStore {
                 digest: aged.record.digest,
                 checked_ms: aged.record.checked_ms,
                 renewed_ms: (aged.renewed_ms > 0).then_some(aged.renewed_ms),
-                earlier: aged.earlier.as_ref().map(|it| it.digest),
             });
             let links = entry.links.iter();
             let links = links.filter(|(_, link)| link.is_protected && link.record.manifest);
@@ -137,6 +145,29 @@ impl ContentStore {
     pub fn has_tag_key(&self, key: &Digest) -> bool {
         self.inner.records.lock().tag_keys.contains(key)
     }
+}
+
+impl StoreRecords {
+    pub(super) fn tag_vouches(&self, repository: &Repository, tag: &Tag) -> bool {
+        let entry = self.repositories.get(repository);
+        let aged = entry.and_then(|entry| entry.tags.get(tag));
+        aged.is_some_and(|it| !it.is_unvouched && it.record.checked_ms > 0)
+    }
+
+    pub(super) fn mark_unvouched(
+        &mut self,
+        repository: &Repository,
+        tag: &Tag,
+    ) -> Option<IndexChange> {
+        let aged = self.repositories.get_mut(repository)?.tags.get_mut(tag)?;
+        aged.is_unvouched = true;
+        Some(aged.change(repository, tag))
+    }
+}
+
+/// `fields` are those of the tag's record.
+pub(super) fn stored_as_unvouched(value: &[u8], fields: &[u8]) -> bool {
+    value.get(fields.len() + 1 + size_of::<u64>()..) == Some(&[UNVOUCHED])
 }
 
 /// The time of the renewal in a stored tag; 0 without one. `fields` are those of its record.

@@ -193,7 +193,7 @@ impl Peers {
     ) -> Result<(ResolveReply, Option<HeaderValue>), PeerError> {
         let body = wire::ResolveRequest::from(request).encode_to_vec();
         let new = match request.mode {
-            ResolveMode::Held | ResolveMode::OtherThan(_) => PeerRequest::in_outage,
+            ResolveMode::Held => PeerRequest::in_outage,
             _ => PeerRequest::new,
         };
         let peer_request = PeerRequest {

@@ -1,13 +1,12 @@
 //! What a node gives another for a private name while the registry is down (`OutageAnswer` in `peer.proto`).
 //!
 //! `POST /v1/outage` takes the name as a `ResolveRequest`. `GET /v1/tasks/<digest>/public` asks only whether a blob is proved
-//! public. A node that has nothing to give responds with 404, as versions up to 0.4.0 do.
+//! public. A node that has nothing to give responds with 404.
 
 use std::fmt;
 
 use bytes::Bytes;
 
-use crate::digest::Digest;
 use crate::geometry::MAX_SIZE;
 use crate::invalid::Invalid;
 use crate::name::Repository;
@@ -15,22 +14,10 @@ use crate::oci::media_type;
 use crate::wire;
 use crate::wire::outage_answer::Kind;
 
-/// Ages count from the sender's clock, so the nodes' clocks may differ.
 #[derive(Clone, PartialEq, Eq)]
 pub enum OutageAnswer {
-    /// The registry has named this digest for a pull of the tag with credentials.
-    Confirmed {
-        digest: Digest,
-        age_ms: u64,
-        /// Anonymous clients got another image at that time.
-        hides_public: bool,
-    },
-    /// The registry has named this digest for an anonymous pull of the tag.
-    PublicTag { digest: Digest, age_ms: u64 },
-    /// containerd has this image under the tag.
-    Named(Digest),
     /// The registry has reported the name missing to a login, or has refused it by a policy.
-    Withdrawn { age_ms: u64 },
+    Withdrawn,
     /// The name is a public one, so containerd's names and labels do not open it.
     Public,
     /// A manifest, or a blob that is too small for a swarm.
@@ -54,10 +41,7 @@ impl fmt::Debug for OutageAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Keys and configs are secret.
         f.write_str(match self {
-            Self::Confirmed { .. } => "Confirmed",
-            Self::PublicTag { .. } => "PublicTag",
-            Self::Named(_) => "Named",
-            Self::Withdrawn { .. } => "Withdrawn",
+            Self::Withdrawn => "Withdrawn",
             Self::Public => "Public",
             Self::Content { .. } => "Content",
             Self::Key { .. } => "Key",
@@ -69,22 +53,7 @@ impl fmt::Debug for OutageAnswer {
 impl From<OutageAnswer> for wire::OutageAnswer {
     fn from(answer: OutageAnswer) -> Self {
         let kind = match answer {
-            OutageAnswer::Confirmed {
-                digest,
-                age_ms,
-                hides_public,
-            } => Kind::Confirmed(wire::OutageTag {
-                digest: digest.to_wire().into(),
-                age_ms,
-                hides_public,
-            }),
-            OutageAnswer::PublicTag { digest, age_ms } => Kind::PublicTag(wire::OutageTag {
-                digest: digest.to_wire().into(),
-                age_ms,
-                hides_public: false,
-            }),
-            OutageAnswer::Named(digest) => Kind::Named(digest.to_wire().into()),
-            OutageAnswer::Withdrawn { age_ms } => Kind::WithdrawnAgeMs(age_ms),
+            OutageAnswer::Withdrawn => Kind::WithdrawnAgeMs(0),
             OutageAnswer::Public => Kind::Public(true),
             OutageAnswer::Content {
                 media_type,
@@ -124,17 +93,7 @@ impl TryFrom<wire::OutageAnswer> for OutageAnswer {
                 .kind
                 .ok_or_else(|| Invalid::new("answer", "is of an unknown kind"))?
             {
-                Kind::Confirmed(tag) => Self::Confirmed {
-                    digest: Digest::from_wire(&tag.digest)?,
-                    age_ms: tag.age_ms,
-                    hides_public: tag.hides_public,
-                },
-                Kind::PublicTag(tag) => Self::PublicTag {
-                    digest: Digest::from_wire(&tag.digest)?,
-                    age_ms: tag.age_ms,
-                },
-                Kind::Named(digest) => Self::Named(Digest::from_wire(&digest)?),
-                Kind::WithdrawnAgeMs(age_ms) => Self::Withdrawn { age_ms },
+                Kind::WithdrawnAgeMs(_) => Self::Withdrawn,
                 Kind::Public(_) => Self::Public,
                 Kind::Content(content) if content.media_type.len() > media_type::MAX_LENGTH => {
                     return Err(Invalid::new("media type", "is too long"));

@@ -44,7 +44,7 @@ pub enum RecordWeight {
     Vouching,
     /// The node has taken it on one node's word, or from containerd's names.
     Unvouched,
-    /// It is past `tag_stale`, and only keeps older records from being served.
+    /// It is past `tag_stale`, or its image is withdrawn. It only keeps older records from being served.
     Expired,
 }
 
@@ -74,6 +74,11 @@ pub enum TagGap {
     Withdrawn,
     /// A node has a newer record of another digest.
     Superseded,
+}
+
+/// The digest in the record of a tag that has moved to an image which this node has not seen. No node can deliver it.
+pub fn unknown_image() -> Digest {
+    Digest::sha256(b"darner unknown image")
 }
 
 impl TagClaim {

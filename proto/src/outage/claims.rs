@@ -20,8 +20,6 @@ pub struct ClaimQuestion {
     pub wants_private: bool,
     /// The registry has removed the tag, so records count for the time of `keep_removed`.
     pub is_removed: bool,
-    /// The sender has no connection to the registry, so the receiver tries it first.
-    pub wants_lookup: bool,
     /// The receiver is an owner, and first has the registry confirm what the sender holds under the name.
     pub confirm: Option<HeldDigest>,
 }
@@ -40,7 +38,6 @@ impl ClaimQuestion {
             reference: reference.clone(),
             wants_private: false,
             is_removed: false,
-            wants_lookup: false,
             confirm: None,
         }
     }
@@ -54,7 +51,6 @@ impl From<&ClaimQuestion> for wire::ClaimQuestion {
             reference: question.reference.to_string(),
             private: question.wants_private,
             removed: question.is_removed,
-            look_up: question.wants_lookup,
             held_digest: held.map(|it| it.digest.to_wire().into()),
             held_age_ms: held.map_or(0, |it| it.age_ms),
         }
@@ -73,7 +69,6 @@ impl TryFrom<wire::ClaimQuestion> for ClaimQuestion {
             reference: question.reference.parse()?,
             wants_private: question.private,
             is_removed: question.removed,
-            wants_lookup: question.look_up,
             confirm: held
                 .transpose()?
                 .map(|digest| HeldDigest { digest, age_ms }),
@@ -106,6 +101,7 @@ impl wire::Claims {
         });
         Self {
             claims: claims.collect(),
+            declined: false,
         }
     }
 

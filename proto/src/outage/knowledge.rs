@@ -1,6 +1,6 @@
 //! What a node tells another about a registry as a whole (`RegistryKnowledge` in `peer.proto`).
 //!
-//! `POST /v1/registry` takes a [`RegistryQuestion`]. Versions up to 0.5.0 respond with 404.
+//! `POST /v1/registry` takes a [`RegistryQuestion`].
 
 use crate::invalid::Invalid;
 use crate::name::{Reference, RegistryName, RepositoryName};

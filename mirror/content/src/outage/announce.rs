@@ -9,9 +9,9 @@ use darner_mirror_swarm::sessions::SessionInput;
 use darner_proto::digest::Digest;
 use darner_proto::id::registry_key;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::outage::choice::TagClaim;
 use darner_proto::outage::entries::OutageEntries;
 use darner_proto::outage::knowledge::{KnownManifest, choose_for_probe};
-use darner_proto::outage::tags::TagClaim;
 use darner_proto::peer::ResolveTarget;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
@@ -196,42 +196,26 @@ impl HolderRules<'_> {
             found.extend(open.map(|registry| keys::content(registry, digest)));
         }
 
-        let mut tags = HashMap::<(Repository, Tag), (Option<TagRecord>, Option<TagRecord>)>::new();
+        let mut tags = HashMap::<(Repository, Tag), Option<TagRecord>>::new();
         for (repository, reference) in self.runtime.names.keys() {
             if let Reference::Tag(tag) = reference {
-                tags.entry((repository.clone(), tag.clone())).or_default();
+                tags.insert((repository.clone(), tag.clone()), None);
             }
         }
-        for (records, is_public) in [
-            (store.repositories(), false),
-            (self.public.repositories(), true),
-        ] {
-            for records in records.into_iter().filter(|it| is_shared(&it.repository)) {
-                for (tag, record) in records.tags {
-                    let known = tags.entry((records.repository.clone(), tag)).or_default();
-                    if is_public {
-                        known.1 = Some(record);
-                    } else {
-                        known.0 = Some(record);
-                    }
-                }
-            }
+        for records in store.repositories() {
+            let named = |(tag, record)| ((records.repository.clone(), tag), Some(record));
+            tags.extend(records.tags.into_iter().map(named));
         }
-        for ((repository, tag), (private, public)) in
-            tags.into_iter().filter(|it| is_shared(&it.0.0))
-        {
-            match self.tag(&repository, &tag, private, public) {
-                Some(TagClaim::Confirmed { at_ms, .. }) => {
-                    found.insert(keys::confirmed(&repository, &tag));
-                    found.extend(
-                        ConfirmedPeriod::around(at_ms).map(|period| period.key(&repository, &tag)),
-                    );
-                }
-                Some(TagClaim::Named(_)) => found.extend([keys::named(&repository, &tag)]),
-                Some(TagClaim::Public | TagClaim::PublicTag { .. }) => {
-                    found.extend([keys::objection(&repository, &Reference::Tag(tag))])
-                }
-                Some(TagClaim::Withdrawn { .. }) | None => {}
+        for ((repository, tag), stored) in tags.into_iter().filter(|it| is_shared(&it.0.0)) {
+            for record in self
+                .claims(&repository, &tag, stored)
+                .iter()
+                .filter_map(TagClaim::record)
+            {
+                let periods =
+                    ConfirmedPeriod::around(record.pulled_ms).filter(|_| record.pulled_ms > 0);
+                found.extend(periods.map(|period| period.key(&repository, &tag)));
+                found.insert(keys::tag(&repository, &tag));
             }
         }
 

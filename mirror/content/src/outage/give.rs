@@ -4,10 +4,11 @@ use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_resolve::sample::MIN_SHARED_SIZE;
 use darner_mirror_store::StoredContent;
 use darner_mirror_upstream::{PrivateOpening, declared_media_type};
-use darner_proto::name::Repository;
+use darner_proto::name::{Reference, Repository};
 use darner_proto::outage::answer::OutageAnswer;
-use darner_proto::outage::tags::TagClaim;
+use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::{ResolveRequest, ResolveTarget};
+use darner_proto::wire;
 use darner_service::clock::now_ms;
 use futures_util::future::BoxFuture;
 
@@ -15,114 +16,88 @@ use super::holder::{ContentPlace, HolderRules, OpenContent, OutageHolding};
 use crate::ContentService;
 
 #[derive(Debug, Clone)]
-pub(super) enum HolderAnswer {
+pub(crate) enum HolderAnswer {
     Message(OutageAnswer),
-    /// With times by this node's clock.
-    Claim(TagClaim),
     /// A large blob in the private store. This node's clients need no key for it.
     Stored(StoredContent),
 }
 
-impl HolderAnswer {
-    /// Ages count from before the request, so a record never gets newer on its way from node to node.
-    pub(super) fn received(answer: OutageAnswer, asked_ms: u64) -> Self {
-        let at = |age_ms| asked_ms.saturating_sub(age_ms);
-        Self::Claim(match answer {
-            OutageAnswer::Confirmed {
-                digest,
-                age_ms,
-                hides_public,
-            } => TagClaim::of_record(digest, at(age_ms), hides_public),
-            OutageAnswer::PublicTag { digest, age_ms } => TagClaim::PublicTag {
-                digest,
-                at_ms: at(age_ms),
-            },
-            OutageAnswer::Named(digest) => TagClaim::Named(digest),
-            OutageAnswer::Withdrawn { age_ms } => TagClaim::Withdrawn { at_ms: at(age_ms) },
-            OutageAnswer::Public => TagClaim::Public,
-            content => return Self::Message(content),
+impl ContentService {
+    /// Tells another node what this one knows of a name.
+    pub fn answer_claims<'a>(&'a self, question: &'a ClaimQuestion) -> BoxFuture<'a, wire::Claims> {
+        let (arrived_ms, repository) = (now_ms(), &question.repository);
+        Box::pin(async move {
+            let (mut claims, declined) = self.0.resolver.answer_claims(question).await;
+            if let (true, Reference::Tag(tag)) = (question.wants_private, &question.reference) {
+                let private = self.private_claims(repository, tag);
+                // A name that is not held costs the registry no probe.
+                if !private.is_empty() && self.opens_to_peers(repository).await {
+                    claims.extend(private);
+                }
+            }
+            wire::Claims {
+                declined,
+                ..wire::Claims::of(&claims, arrived_ms)
+            }
         })
     }
 
-    pub(super) fn claim(&self) -> Option<TagClaim> {
-        match self {
-            Self::Claim(claim) => Some(*claim),
-            Self::Message(_) | Self::Stored(_) => None,
-        }
-    }
-}
-
-/// A holder's probe may take seconds, by which its record would seem older than those of quicker holders. So it tells the
-/// age that the record had when the request arrived.
-fn message_of(claim: TagClaim, arrived_ms: u64) -> OutageAnswer {
-    let age = |at_ms| arrived_ms.saturating_sub(at_ms);
-    match claim {
-        TagClaim::Confirmed {
-            digest,
-            at_ms,
-            hides_public,
-        } => OutageAnswer::Confirmed {
-            digest,
-            age_ms: age(at_ms),
-            hides_public,
-        },
-        TagClaim::PublicTag { digest, at_ms } => OutageAnswer::PublicTag {
-            digest,
-            age_ms: age(at_ms),
-        },
-        TagClaim::Named(digest) => OutageAnswer::Named(digest),
-        TagClaim::Withdrawn { at_ms } => OutageAnswer::Withdrawn { age_ms: age(at_ms) },
-        TagClaim::Public => OutageAnswer::Public,
-    }
-}
-
-impl ContentService {
-    /// Answers another node.
+    /// Gives another node content by digest.
     pub fn answer_in_outage<'a>(
         &'a self,
         name: &'a ResolveRequest,
     ) -> BoxFuture<'a, Option<OutageAnswer>> {
-        let (arrived_ms, repository) = (now_ms(), &name.repository);
         Box::pin(async move {
-            let rules = HolderRules::of(self).filter(|_| self.opens_in_outage(repository))?;
-            let (sharing, registry) = (&rules.private.sharing, &repository.registry);
-            let upstream = self.0.resolver.upstreams().get(registry)?;
-            // A name that is not held costs the registry no probe.
-            rules
-                .holding_for(name)
-                .filter(|_| sharing.is_shared(registry))?;
-            let (health, may_give) =
-                tokio::join!(upstream.probe(), self.may_give_out(&upstream, repository));
-            (may_give && health.opens_private() != PrivateOpening::Closed).then_some(())?;
-            let answer = match rules.give(name).await? {
+            let (rules, repository) = (HolderRules::of(self)?, &name.repository);
+            rules.holding(repository, &name.target)?;
+            self.opens_to_peers(repository).await.then_some(())?;
+            let answer = match rules.give(repository, &name.target).await? {
+                HolderAnswer::Message(
+                    objection @ (OutageAnswer::Withdrawn | OutageAnswer::Public),
+                ) => return Some(objection),
                 HolderAnswer::Message(answer) => answer,
-                HolderAnswer::Claim(claim) => message_of(claim, arrived_ms),
                 HolderAnswer::Stored(blob) => OutageAnswer::Key {
                     size: blob.size(),
-                    secret: sharing.give_key(registry, &blob).await?.secret(),
+                    secret: rules
+                        .private
+                        .sharing
+                        .give_key(&repository.registry, &blob)
+                        .await?
+                        .secret(),
                 },
             };
-            if !matches!(
-                answer,
-                OutageAnswer::Withdrawn { .. }
-                    | OutageAnswer::Public
-                    | OutageAnswer::PublicTag { .. }
-            ) {
-                self.0.outage.count("node");
-            }
+            self.0.outage.count("node");
             Some(answer)
         })
+    }
+
+    /// Whether the repository is listed and shared, and this node finds its registry down.
+    async fn opens_to_peers(&self, repository: &Repository) -> bool {
+        let is_shared = self
+            .0
+            .private
+            .as_ref()
+            .is_some_and(|it| it.sharing.is_shared(&repository.registry));
+        let upstream = self.0.resolver.upstreams().get(&repository.registry);
+        let Some(upstream) = upstream.filter(|_| is_shared && self.opens_in_outage(repository))
+        else {
+            return false;
+        };
+        let (health, may_give) =
+            tokio::join!(upstream.probe(), self.may_give_out(&upstream, repository));
+        may_give && health.opens_private() != PrivateOpening::Closed
     }
 }
 
 impl HolderRules<'_> {
-    pub(super) async fn give(&self, name: &ResolveRequest) -> Option<HolderAnswer> {
-        match self.holding_for(name)? {
-            OutageHolding::Claim(claim) => Some(HolderAnswer::Claim(claim)),
-            OutageHolding::Content(content) => {
-                self.give_content(&name.repository, &name.target, content)
-                    .await
-            }
+    pub(super) async fn give(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<HolderAnswer> {
+        match self.holding(repository, target)? {
+            OutageHolding::Objection(objection) => Some(HolderAnswer::Message(objection)),
+            OutageHolding::Content(content) => self.give_content(repository, target, content).await,
         }
     }
 

@@ -10,12 +10,13 @@
 
 use std::sync::Arc;
 
+use darner_mirror_resolve::names::digest_of;
 use darner_mirror_store::{ContentStore, TagRecord};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::outage::answer::OutageAnswer;
-use darner_proto::outage::tags::{TagChoice, TagClaim, choose_tag};
-use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
+use darner_proto::outage::choice::{ClaimedRecord, RecordWeight, TagClaim};
+use darner_proto::peer::ResolveTarget;
 
 use super::RuntimeView;
 use crate::{ContentService, PrivateContent};
@@ -28,11 +29,10 @@ pub(super) struct HolderRules<'a> {
     pub(super) runtime: Arc<RuntimeView>,
 }
 
-/// What this node has for one name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// What this node has for one digest.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum OutageHolding {
-    /// A tag's record, or an objection to a manifest.
-    Claim(TagClaim),
+    Objection(OutageAnswer),
     Content(OpenContent),
 }
 
@@ -62,97 +62,76 @@ impl<'a> HolderRules<'a> {
         })
     }
 
-    /// As [`HolderRules::holding`], unless the request is for an earlier image of a tag.
-    pub(super) fn holding_for(&self, name: &ResolveRequest) -> Option<OutageHolding> {
-        let (repository, holding) = (
-            &name.repository,
-            self.holding(&name.repository, &name.target)?,
-        );
-        let (
-            ResolveMode::OtherThan(newest),
-            ResolveTarget::Manifest(Reference::Tag(tag)),
-            OutageHolding::Claim(TagClaim::Confirmed { .. }),
-        ) = (name.mode, &name.target, holding)
-        else {
-            return Some(holding);
-        };
-        let record = self
-            .private
-            .store()
-            .other_tag_record(repository, tag, &newest);
-        let record = record.map(|it| TagClaim::of_record(it.digest, it.checked_ms, false));
-        let named = || self.runtime.tag(repository, tag).map(TagClaim::Named);
-        record.or_else(named).map(OutageHolding::Claim)
-    }
-
     pub(super) fn holding(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<OutageHolding> {
-        let store = self.private.store();
-        let content = |digest| {
-            let links = store.links_to(digest);
-            self.content(
-                &repository.registry,
-                digest,
-                links.iter().map(|link| &link.0),
-            )
-        };
-        match target {
-            ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                let (private, public) =
-                    (store.tag(repository, tag), self.public.tag(repository, tag));
-                let claim = self.tag(repository, tag, private, public);
-                claim.map(OutageHolding::Claim)
+        let digest = digest_of(target)?;
+        let links = self.private.store().links_to(digest);
+        let content = self.content(
+            &repository.registry,
+            digest,
+            links.iter().map(|link| &link.0),
+        );
+        match (self.objection(repository, target), content) {
+            (Some(OutageAnswer::Public), Some(linked)) if linked.is_linked => {
+                Some(OutageHolding::Content(linked))
             }
-            ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
-                match (self.objection(repository, target), content(digest)) {
-                    (Some(TagClaim::Public), Some(linked)) if linked.is_linked => {
-                        Some(OutageHolding::Content(linked))
-                    }
-                    (Some(objection), _) => Some(OutageHolding::Claim(objection)),
-                    (None, content) => content.map(OutageHolding::Content),
-                }
-            }
+            (Some(objection), _) => Some(OutageHolding::Objection(objection)),
+            (None, content) => content.map(OutageHolding::Content),
         }
     }
 
-    pub(super) fn tag(
+    /// The claims about a private tag. containerd's name counts only without a record from the registry.
+    pub(super) fn claims(
         &self,
         repository: &Repository,
         tag: &Tag,
-        private: Option<TagRecord>,
-        public: Option<TagRecord>,
-    ) -> Option<TagClaim> {
-        let objection = self.objection(
-            repository,
-            &ResolveTarget::Manifest(Reference::Tag(tag.clone())),
+        stored: Option<TagRecord>,
+    ) -> Vec<TagClaim> {
+        let (store, target) = (
+            self.private.store(),
+            ResolveTarget::Manifest(Reference::Tag(tag.clone())),
         );
-        let public = public.filter(|_| self.public.public_since(repository).is_some());
-        let public = public.map(|it| TagClaim::PublicTag {
-            digest: it.digest,
-            at_ms: it.checked_ms,
+        // What anonymous clients were refused in a public repository is newer than containerd's names, whose time is 0.
+        let withdrawn_ms = store
+            .withdrawn_at(repository, Some(&target))
+            .or(self.objection(repository, &target).map(|_| 0));
+        let withdrawal = withdrawn_ms.map(|at_ms| TagClaim::Withdrawal {
+            at_ms,
+            is_private: true,
         });
-        let hides_public = self.private.store().tag_hides_public(repository, tag);
-        match (
-            objection,
-            private.map(|it| TagClaim::of_record(it.digest, it.checked_ms, hides_public)),
-        ) {
-            _ if !self.serves_stale_tags(repository) => None,
-            (Some(withdrawn @ TagClaim::Withdrawn { .. }), _) => Some(withdrawn),
-            (_, Some(confirmed @ TagClaim::Confirmed { .. }))
-                if choose_tag(public.into_iter().chain([confirmed])) != TagChoice::Public =>
-            {
-                Some(confirmed)
-            }
-            _ if public.is_some() || objection.is_some() => public.or(objection),
-            (_, received) => self
-                .runtime
-                .tag(repository, tag)
-                .map(TagClaim::Named)
-                .or(received),
-        }
+        let named = self
+            .runtime
+            .tag(repository, tag)
+            .filter(|_| self.service.opens_in_outage(repository));
+        let named = named.map(|digest| TagRecord {
+            digest,
+            checked_ms: 0,
+        });
+        let record = stored
+            .clone()
+            .filter(|it| it.checked_ms > 0)
+            .or(named)
+            .or(stored)
+            .map(|record| {
+                let weight = match (
+                    self.serves_stale_tags(repository),
+                    store.tag_vouches(repository, tag),
+                ) {
+                    (false, _) => RecordWeight::Expired,
+                    (true, false) => RecordWeight::Unvouched,
+                    (true, true) => RecordWeight::Vouching,
+                };
+                TagClaim::Record(ClaimedRecord {
+                    weight,
+                    is_private: true,
+                    hides_public: store.tag_hides_public(repository, tag),
+                    ..ClaimedRecord::new(record.digest, record.checked_ms)
+                })
+            });
+        record.into_iter().chain(withdrawal).collect()
     }
 
     pub(super) fn serves_stale_tags(&self, repository: &Repository) -> bool {
@@ -170,14 +149,19 @@ impl<'a> HolderRules<'a> {
         &self,
         repository: &Repository,
         target: &ResolveTarget,
-    ) -> Option<TagClaim> {
-        if let Some(at_ms) = self.private.store().withdrawn_at(repository, Some(target)) {
-            return Some(TagClaim::Withdrawn { at_ms });
+    ) -> Option<OutageAnswer> {
+        if self
+            .private
+            .store()
+            .withdrawn_at(repository, Some(target))
+            .is_some()
+        {
+            return Some(OutageAnswer::Withdrawn);
         }
         let is_public = matches!(target, ResolveTarget::Manifest(_))
             && self.public.public_since(repository).is_some();
         (is_public && self.public.withdrawn_at(repository, Some(target)).is_some())
-            .then_some(TagClaim::Public)
+            .then_some(OutageAnswer::Public)
     }
 
     /// `links` are the repositories to which the private store has linked it.
@@ -223,6 +207,12 @@ impl<'a> HolderRules<'a> {
 }
 
 impl ContentService {
+    pub(crate) fn private_claims(&self, repository: &Repository, tag: &Tag) -> Vec<TagClaim> {
+        let claims = HolderRules::of(self)
+            .map(|it| it.claims(repository, tag, it.private.store().tag(repository, tag)));
+        claims.unwrap_or_default()
+    }
+
     /// The answer for a blob that this node holds with the proof that it is public. A repository that has turned private since
     /// does not count.
     pub fn public_blob(&self, digest: &Digest) -> Option<OutageAnswer> {

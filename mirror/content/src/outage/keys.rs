@@ -10,8 +10,6 @@ use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 /// A period lasts two to the power of this many milliseconds: from fifty days down to 16 ms, since many nodes pull
 /// within a minute.
 const PERIOD_BITS: [u32; 8] = [32, 28, 24, 20, 16, 12, 8, 4];
-/// Nodes of 0.5.0 announce no shorter periods than those of this level, which last a minute.
-const LAST_COMMON_LEVEL: usize = 4;
 const PERIODS_PER_LEVEL: u64 = 16;
 
 /// One of the periods in which a tag was confirmed.
@@ -30,16 +28,11 @@ pub(super) fn content(registry: &RegistryName, digest: &Digest) -> Digest {
     key("content", format_args!("{registry}@{digest}"))
 }
 
-pub(super) fn confirmed(repository: &Repository, tag: &Tag) -> Digest {
+pub(super) fn tag(repository: &Repository, tag: &Tag) -> Digest {
     key("confirmed", format_args!("{repository}:{tag}"))
 }
 
-/// For a tag that only containerd has.
-pub(super) fn named(repository: &Repository, tag: &Tag) -> Digest {
-    key("named", format_args!("{repository}:{tag}"))
-}
-
-/// For a name that the node knows as withdrawn or as public.
+/// For a name that the node knows as withdrawn.
 pub(super) fn objection(repository: &Repository, reference: &Reference) -> Digest {
     key("objection", format_args!("{repository}:{reference}"))
 }
@@ -73,11 +66,6 @@ impl ConfirmedPeriod {
                 number: self.number * PERIODS_PER_LEVEL + part,
             })
             .collect()
-    }
-
-    /// Whether nodes of every version announce it.
-    pub(super) fn is_announced_by_all(self) -> bool {
-        self.level <= LAST_COMMON_LEVEL
     }
 
     pub(super) fn key(self, repository: &Repository, tag: &Tag) -> Digest {

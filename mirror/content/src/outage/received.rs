@@ -10,12 +10,13 @@ use darner_mirror_swarm::SwarmKey;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::outage::choice::{ClaimedRecord, RecordWeight};
 use darner_proto::peer::ResolveTarget;
 
 use super::give::HolderAnswer;
-use super::search::{FoundContent, OutageFind};
+use super::search;
 use crate::blocks::refuse_resolved;
-use crate::{ContentService, Descriptor, Freshness, PrivateContent, ResolveError};
+use crate::{ContentService, Descriptor, PrivateContent, ResolveError};
 
 /// How a private blob is read that the registry has not linked for this request.
 #[derive(Debug, Clone)]
@@ -27,24 +28,20 @@ pub(crate) enum GivenBlob {
 }
 
 impl ContentService {
-    pub(super) async fn describe_received(
+    pub(crate) async fn describe_opened(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
-        found: OutageFind,
+        opened: search::OpenedContent,
     ) -> Result<Descriptor, ResolveError> {
-        let (
-            Some(private),
-            Ok(FoundContent {
-                digest,
-                answer,
-                from,
-            }),
-        ) = (&self.0.private, found.result)
-        else {
-            return Err(ResolveError::NotPublic);
-        };
+        let search::OpenedContent {
+            digest,
+            answer,
+            from,
+        } = opened;
+        let private = self.0.private.as_ref().ok_or(ResolveError::NotPublic)?;
         refuse_resolved(&self.0.blocked, repository, target, &digest)?;
+        self.0.outage.count("client");
         let described = |size, given| Descriptor {
             given,
             ..Descriptor::public(digest, size, Some(repository.clone().into())).into_private()
@@ -66,7 +63,7 @@ impl ContentService {
             HolderAnswer::Message(OutageAnswer::Content {
                 media_type, bytes, ..
             }) => (media_type, bytes),
-            HolderAnswer::Message(_) | HolderAnswer::Claim(_) => {
+            HolderAnswer::Message(_) => {
                 return Err(ResolveError::Undescribed);
             }
         };
@@ -84,10 +81,14 @@ impl ContentService {
         if !link.manifest {
             return Ok(described(link.size, Some(GivenBlob::Bytes(bytes, from))));
         }
-        let mut freshness = Freshness::Current;
-        if let (ResolveTarget::Manifest(Reference::Tag(tag)), Some(record)) = (target, &found.tag) {
-            keep_tag(private, (repository, tag), record, found.hides_public);
-            freshness = Freshness::Stale;
+        if let Some(upstream) = self
+            .0
+            .resolver
+            .upstreams()
+            .get(&repository.registry)
+            .filter(|_| from != ServedFrom::Store)
+        {
+            upstream.record_answer_of_holder();
         }
         Ok(Descriptor {
             manifest: Some(ManifestBytes {
@@ -95,40 +96,46 @@ impl ContentService {
                 bytes,
                 from,
             }),
-            freshness,
             ..described(link.size, None)
         })
     }
-}
 
-fn keep_tag(
-    private: &PrivateContent,
-    (repository, tag): (&Repository, &Tag),
-    record: &TagRecord,
-    hides_public: bool,
-) {
-    let (store, target) = (
-        private.store(),
-        ResolveTarget::Manifest(Reference::Tag(tag.clone())),
-    );
-    store.reinstate(repository, Some(&target), record.checked_ms);
-    let mut kept = Ok(());
-    if store
-        .tag(repository, tag)
-        .is_none_or(|known| known.checked_ms < record.checked_ms)
-    {
-        kept = store.set_tag(repository, tag, record);
-    } else if store
-        .tag(repository, tag)
-        .is_some_and(|known| known.digest != record.digest)
-    {
-        kept = store.set_earlier_tag(repository, tag, record.clone());
-    }
-    if hides_public && !store.tag_hides_public(repository, tag) {
-        kept = kept.and(store.set_tag_hides_public((repository, tag), &record.digest));
-    }
-    if let Err(error) = kept {
-        tracing::debug!(source = %repository, %error, "a tag's record is not on disk yet");
+    /// Keeps the private record that a client has been served, with its time.
+    pub(crate) fn keep_private_tag(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        record: &ClaimedRecord,
+    ) {
+        let Some(store) = self.0.private.as_ref().map(PrivateContent::store) else {
+            return;
+        };
+        store.reinstate(
+            repository,
+            Some(&ResolveTarget::Manifest(Reference::Tag(tag.clone()))),
+            record.pulled_ms,
+        );
+        let mut kept = Ok(());
+        if store
+            .tag(repository, tag)
+            .is_none_or(|known| known.checked_ms < record.pulled_ms)
+        {
+            let stored = TagRecord {
+                digest: record.digest,
+                checked_ms: record.pulled_ms,
+            };
+            kept = store.set_tag_vouching(
+                (repository, tag),
+                &stored,
+                record.weight == RecordWeight::Vouching,
+            );
+        }
+        if record.hides_public && !store.tag_hides_public(repository, tag) {
+            kept = kept.and(store.set_tag_hides_public((repository, tag), &record.digest));
+        }
+        if let Err(error) = kept {
+            tracing::debug!(source = %repository, %error, "a tag's record is not on disk yet");
+        }
     }
 }
 

@@ -197,21 +197,7 @@ impl ReportScan<'_> {
             }
             StandingKind::Imported => {}
         }
-        let store = match kind {
-            StandingKind::Public => Some(self.public),
-            StandingKind::Private => self.rules.as_ref().map(|it| it.private.store()),
-            StandingKind::Imported => None,
-        };
-        let earlier = names
-            .tags
-            .keys()
-            .filter_map(|tag| Some((tag, store?.earlier_tag(&repository, tag)?)));
-        let earlier = Vec::from_iter(earlier.filter(|it| self.manifest(&it.1.digest).is_some()));
-        for (tag, record) in names
-            .tags
-            .iter()
-            .chain(earlier.iter().map(|it| (it.0, &it.1)))
-        {
+        for (tag, record) in &names.tags {
             let until_ms = match kind {
                 // A mirror answers only with the manifest, and a seed fetches that from its holders.
                 StandingKind::Public

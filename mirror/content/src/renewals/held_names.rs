@@ -1,8 +1,7 @@
 //! Lists the names of the public images that this node holds.
 //!
 //! An image counts if the node has its manifest, and its config or its last layer. Other nodes may have the rest, and a base
-//! layer alone may be there for another image. Its names are its tags, or its digest if it has none. A tag that has moved counts
-//! while the node holds its earlier image, which may stand in for the new one.
+//! layer alone may be there for another image. Its names are its tags, or its digest if it has none.
 //!
 //! Names that only pods have asked for are left out, and so are models and lists of referrers.
 
@@ -134,9 +133,7 @@ fn names_of_images(
         {
             covered.insert(record.digest);
         }
-        if referrers_subject(&record.tag).is_none()
-            && (is_held(&record.digest) || record.earlier.as_ref().is_some_and(is_held))
-        {
+        if referrers_subject(&record.tag).is_none() && is_held(&record.digest) {
             let seen_ms = record.checked_ms.max(record.renewed_ms.unwrap_or(0));
             found.extend(seen(reference, record.digest, record.checked_ms, seen_ms));
         }

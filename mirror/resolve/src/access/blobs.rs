@@ -7,6 +7,7 @@
 //! has a blob that is confirmed in this way, it is served from there.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_mirror_store::LinkRecord;
@@ -39,21 +40,19 @@ impl AccessChecker {
             let response = self
                 .request_blob(&upstream.within(budget), &request, Some(0..1))
                 .await;
-            let answer = self.successful(&request, response, now_ms()).await;
+            let answer = self.successful(&request, response).await;
             return answer.err().unwrap_or(OwnAnswer::Undescribed);
         };
-        let (checker, upstream) = (self.clone(), upstream.clone());
-        let check = |budget: RequestBudget| async move {
-            let known = checker
-                .check_blob(&upstream.within(&budget), &request, digest)
-                .await;
+        let (checker, upstream) = (self.clone(), upstream.within(budget));
+        let check = async move {
+            let known = checker.check_blob(&upstream, &request, digest).await;
             known.map_or_else(
                 |other| other,
                 |known| OwnAnswer::Granted(GrantedContent::recorded(request, known)),
             )
         };
         self.blob_checks
-            .join_any((key, digest), budget, check)
+            .join((key, digest), None, Duration::ZERO, Box::pin(check))
             .await
     }
 
@@ -100,7 +99,7 @@ impl AccessChecker {
             self.record_grant(request, digest, true, requested_ms);
             return Ok(held);
         }
-        let response = self.successful(request, response, requested_ms).await?;
+        let response = self.successful(request, response).await?;
         let (size, checked) = if upstream.head_proves_access() {
             (
                 content_length(&response.headers).ok_or(OwnAnswer::Undescribed)?,

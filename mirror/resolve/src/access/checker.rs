@@ -1,4 +1,4 @@
-//! Sends a client's request to upstream with the client's own credentials, and records what upstream gives or refuses it.
+//! Sends a client's request to upstream with the client's own credentials, and records what upstream gives it.
 //!
 //! Each check is one request, of the method that the client would send without a mirror: [`super::manifests`] and
 //! [`super::blobs`] say which. No other request stands for it.
@@ -45,6 +45,8 @@ pub struct AccessRequest {
     /// The client's `Accept` and `Authorization`; other headers are ignored.
     pub headers: HeaderMap,
     pub is_head: bool,
+    /// The account from which the mirror has got that `Authorization`. Its grants for an outage outlast its tokens.
+    pub account: Option<GrantKey>,
 }
 
 /// What is known about a content of a private repository.
@@ -196,17 +198,17 @@ impl AccessChecker {
             };
             let is_allowed = self.access.grants().allows_in_outage(
                 self.access.now(),
-                self.key(&request)?,
+                self.outage_key(&request)?,
                 wanted,
             );
             if !is_allowed || self.is_withdrawn(&request, known.digest) {
                 return None;
             }
-            self.access.credentials().put(
-                &request.repository,
-                request.credential()?,
-                Duration::ZERO,
-            );
+            if let Some(credential) = request.credential() {
+                self.access
+                    .credentials()
+                    .put(&request.repository, credential, Duration::ZERO);
+            }
             Some(GrantedContent::recorded(request, known))
         };
         if let Some(own) = granted(request.clone()) {
@@ -229,7 +231,7 @@ impl AccessChecker {
             .collect();
         if others.is_empty()
             || self.is_withdrawn(&request, digest)
-            || !self.access.grants().holds(self.key(&request)?)
+            || !self.access.grants().holds(self.outage_key(&request)?)
         {
             return None;
         }
@@ -247,21 +249,48 @@ impl AccessChecker {
         elsewhere
     }
 
-    /// Records that upstream has refused a login a manifest, whether this node knows that or not. Other nodes may hold it, and
-    /// must not give it out in an outage.
-    pub async fn record_withdrawal(
+    /// Records that upstream has [withdrawn](crate::judge) a name from an account, whether this node knows it or not. Other nodes may
+    /// hold it, and must not give it out in an outage.
+    pub async fn withdraw(
         &self,
-        (repository, target): (&Repository, &ResolveTarget),
-        status: StatusCode,
+        request: &AccessRequest,
+        refusal: &UpstreamRefusal,
         requested_ms: u64,
     ) {
-        // A client can cause a 400 or a 406 with its own headers.
-        let is_of_registry = matches!(status.as_u16(), 404 | 410 | 412 | 451);
-        if matches!(target, ResolveTarget::Manifest(_)) && is_of_registry {
-            self.access
-                .store()
-                .withdraw(repository, Some(target), requested_ms)
+        let (repository, target, store) =
+            (&request.repository, &request.target, self.access.store());
+        let known = self.known(repository, target);
+        if known.is_some() || matches!(target, ResolveTarget::Manifest(_)) {
+            store.withdraw(repository, Some(target), requested_ms).await;
+        }
+        // A policy blocks the image under all its names.
+        if let Some(known) = known.filter(|_| refusal.status != StatusCode::NOT_FOUND) {
+            store
+                .withdraw(
+                    repository,
+                    Some(&target.by_digest(known.digest)),
+                    requested_ms,
+                )
                 .await;
+        }
+    }
+
+    /// Ends the grants of a refused client. A refusal of unknown content ends none unless it is a 401: clients request signatures
+    /// and tags that do not exist, and some registries answer these with 403.
+    pub fn revoke(&self, request: &AccessRequest, status: StatusCode) {
+        if status == StatusCode::UNAUTHORIZED
+            || self.known(&request.repository, &request.target).is_some()
+        {
+            for key in self.keys(request) {
+                self.access.grants().revoke(key);
+            }
+        }
+        if let Some((key, credential)) = self.key(request).zip(request.credential())
+            && !self.access.grants().holds(key)
+        {
+            self.access
+                .credentials()
+                .drop_refused(&request.repository, credential);
         }
     }
 
@@ -283,8 +312,22 @@ impl AccessChecker {
     pub(super) fn key(&self, request: &AccessRequest) -> Option<GrantKey> {
         Some(
             self.access
-                .grant_key(&request.repository, request.credential()?),
+                .grant_key(&request.repository, request.credential()?.as_bytes()),
         )
+    }
+
+    pub(super) fn outage_key(&self, request: &AccessRequest) -> Option<GrantKey> {
+        self.keys(request).last()
+    }
+
+    /// That of the header, and that of the account.
+    fn keys(&self, request: &AccessRequest) -> impl Iterator<Item = GrantKey> + use<> {
+        // No header contains a NUL.
+        let of_account = request.account.map(|it| {
+            self.access
+                .grant_key(&request.repository, &[&[0][..], &it.0].concat())
+        });
+        self.key(request).into_iter().chain(of_account)
     }
 
     fn under_grant(&self, request: &AccessRequest) -> Option<KnownContent> {
@@ -359,33 +402,26 @@ impl AccessChecker {
                 .store()
                 .reinstate(repository, Some(name), requested_ms);
         }
-        if let Some((key, credential)) = self.key(request).zip(request.credential()) {
+        if let Some(credential) = request.credential() {
             let life = grant_lifetime(Some(credential));
-            self.access
-                .grants()
-                .give(self.access.now(), key, was_sent.then_some(digest), life);
+            for key in self.keys(request) {
+                self.access
+                    .grants()
+                    .give(self.access.now(), key, (digest, was_sent), life);
+            }
             self.access.credentials().put(repository, credential, life);
         }
     }
 
-    /// The response if it is a success; else the answer that it amounts to, which is recorded.
+    /// The response if it is a success; else the answer that it amounts to.
     pub(super) async fn successful(
         &self,
         request: &AccessRequest,
         response: Result<ForwardedResponse, UpstreamError>,
-        requested_ms: u64,
     ) -> Result<ForwardedResponse, OwnAnswer> {
-        let response = match response {
-            Ok(response) if response.status() == StatusCode::NOT_FOUND => {
-                self.check_route(request).await.map(|()| response)
-            }
-            response => response,
-        };
         let (cause, error) = match response {
             Ok(response) if response.status().is_success() => return Ok(response),
             Ok(response) if response.is_refusal() => {
-                self.record_refusal(request, response.status(), requested_ms)
-                    .await;
                 let refusal =
                     UpstreamRefusal::read(response, Instant::now() + REASON_TIMEOUT).await;
                 return Err(OwnAnswer::Refused(match request.credential() {
@@ -401,50 +437,5 @@ impl AccessChecker {
         };
         tracing::warn!(source = %request.repository, %error, "cannot ask upstream whether a client has access");
         Err(OwnAnswer::Outage(cause))
-    }
-
-    /// A 404 for known content would end its grants, so it must be the registry's own. The response must not show which digests
-    /// this node knows, so all are checked.
-    async fn check_route(&self, request: &AccessRequest) -> Result<(), UpstreamError> {
-        let known = self.known(&request.repository, &request.target);
-        let is_checked = digest_of(&request.target).is_some()
-            || known.is_some_and(|it| !self.is_withdrawn(request, it.digest));
-        match self.upstreams.get(&request.repository.registry) {
-            Some(upstream) if is_checked => Box::pin(upstream.check_route()).await,
-            _ => Ok(()),
-        }
-    }
-
-    /// A refusal of unknown content revokes nothing unless it is a 401: clients request signatures and tags that do not
-    /// exist, and some registries answer these with 403.
-    async fn record_refusal(&self, request: &AccessRequest, status: StatusCode, requested_ms: u64) {
-        let Some((key, credential)) = self.key(request).zip(request.credential()) else {
-            return;
-        };
-        let (repository, target, store) =
-            (&request.repository, &request.target, self.access.store());
-        let known = self.known(repository, target);
-        if known.is_some() || status == StatusCode::UNAUTHORIZED {
-            self.access.grants().revoke(key);
-        }
-        if !self.access.grants().holds(key) {
-            self.access
-                .credentials()
-                .drop_refused(repository, credential);
-        }
-        // Other refusals than these two are about the content, so they hold for the other clients too.
-        let Some(known) = known.filter(|_| !matches!(status.as_u16(), 401 | 403)) else {
-            return;
-        };
-        store.withdraw(repository, Some(target), requested_ms).await;
-        if status != StatusCode::NOT_FOUND {
-            store
-                .withdraw(
-                    repository,
-                    Some(&target.by_digest(known.digest)),
-                    requested_ms,
-                )
-                .await;
-        }
     }
 }

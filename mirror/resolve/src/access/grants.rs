@@ -2,8 +2,9 @@
 //!
 //! - While upstream answers, a grant covers only content by digest that upstream sent to this very credential, at most
 //!   [`GRANT_LIFETIME`] ago. A successful `HEAD` opens no content, since a registry may check access only for `GET`.
-//! - While upstream is unreachable, a grant lasts for [`OUTAGE_GRANT_LIFETIME`], and covers the whole repository. In a
-//!   repository that also has public content, a success says nothing about other content, so it covers none.
+//! - While upstream fails, a credential gets the images that upstream has resolved for it, for [`OUTAGE_GRANT_LIFETIME`] after that.
+//!   Their bytes also need a `GET` of that credential to have succeeded in the repository. If the repository has public content too,
+//!   only what was sent counts.
 //! - Revoking a grant ends both.
 //!
 //! A grant also ends with its token's life while upstream answers. A 401 revokes it, and so does a refusal of known
@@ -42,11 +43,13 @@ pub struct OutageRequest {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum GrantScope {
-    /// Upstream has answered a request for the repository.
-    Names,
-    /// Upstream has sent content of the repository.
-    Repository,
-    Content(Digest),
+    /// Upstream has accepted the credential. The other grants end with this one.
+    Accepted,
+    /// Upstream has sent some content of the repository.
+    Read,
+    Sent(Digest),
+    /// Upstream has named this content, or a manifest that lists it.
+    Resolved(Digest),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,18 +69,24 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// Records that upstream accepted a credential that is valid for `life`, and the content that upstream has `sent` to it.
-    pub fn give(&mut self, now: Duration, key: GrantKey, sent: Option<Digest>, life: Duration) {
-        let of_content = sent
+    /// Records that upstream has named or sent `digest` to a credential that is valid for `life`.
+    pub fn give(
+        &mut self,
+        now: Duration,
+        key: GrantKey,
+        (digest, was_sent): (Digest, bool),
+        life: Duration,
+    ) {
+        let of_sent = [GrantScope::Read, GrantScope::Sent(digest)]
             .into_iter()
-            .flat_map(|digest| [GrantScope::Repository, GrantScope::Content(digest)]);
-        for scope in of_content.chain([GrantScope::Names]) {
+            .filter(|_| was_sent);
+        for scope in of_sent.chain([GrantScope::Resolved(digest), GrantScope::Accepted]) {
             let first = self
                 .live
                 .get(&(key, scope))
                 .map_or(now, |grant| grant.first);
             let ends = now + life.min(GRANT_LIFETIME);
-            self.live.insert(
+            self.insert(
                 (key, scope),
                 AccessGrant {
                     first,
@@ -85,55 +94,80 @@ impl Grants {
                     ends,
                 },
             );
-            self.order.push_back((now, (key, scope)));
+        }
+        self.drop_oldest(now);
+    }
+
+    /// What a resolved manifest lists is resolved too, for the rest of the manifest's time.
+    pub fn extend(
+        &mut self,
+        now: Duration,
+        key: GrantKey,
+        manifest: Digest,
+        listed: impl Iterator<Item = Digest>,
+    ) {
+        let Some(grant) = self.get(key, GrantScope::Resolved(manifest)) else {
+            return;
+        };
+        for scope in listed.map(GrantScope::Resolved) {
+            if self
+                .get(key, scope)
+                .is_none_or(|known| known.given < grant.given)
+            {
+                self.insert((key, scope), grant);
+            }
         }
         self.drop_oldest(now);
     }
 
     pub fn revoke(&mut self, key: GrantKey) {
-        for scope in [GrantScope::Names, GrantScope::Repository] {
-            self.live.remove(&(key, scope));
-        }
+        self.live.remove(&(key, GrantScope::Accepted));
     }
 
     /// For how much longer the credential gets this content without a request to upstream.
     pub fn left(&self, now: Duration, key: GrantKey, digest: Digest) -> Option<Duration> {
         let grant = self
-            .of_content(key, digest)
+            .get(key, GrantScope::Sent(digest))
             .filter(|grant| now < grant.ends)?;
         Some(grant.ends - now)
     }
 
     /// Whether upstream has sent the credential any content of the repository within the lifetime of a grant.
     pub fn has_read(&self, now: Duration, key: GrantKey) -> bool {
-        let grant = self.live.get(&(key, GrantScope::Repository));
-        grant.is_some_and(|grant| now < grant.ends)
+        self.get(key, GrantScope::Read)
+            .is_some_and(|grant| now < grant.ends)
     }
 
     pub fn allows_in_outage(&self, now: Duration, key: GrantKey, request: OutageRequest) -> bool {
-        let grant = if request.has_public_content {
-            self.of_content(key, request.digest)
-        } else {
-            let scope = if request.is_head {
-                GrantScope::Names
-            } else {
-                GrantScope::Repository
-            };
-            self.live.get(&(key, scope))
+        let lasts = |scope| {
+            self.get(key, scope)
+                .is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
         };
-        grant.is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
+        if request.has_public_content {
+            lasts(GrantScope::Sent(request.digest))
+        } else {
+            lasts(GrantScope::Resolved(request.digest))
+                && (request.is_head || lasts(GrantScope::Read))
+        }
     }
 
     /// Whether there is a grant that upstream has not revoked, even if it has expired.
     pub fn holds(&self, key: GrantKey) -> bool {
-        self.live.contains_key(&(key, GrantScope::Names))
+        self.live.contains_key(&(key, GrantScope::Accepted))
     }
 
-    /// The grant for a content, unless it is from before a revocation.
-    fn of_content(&self, key: GrantKey, digest: Digest) -> Option<&AccessGrant> {
-        let repository = self.live.get(&(key, GrantScope::Repository))?;
-        let content = self.live.get(&(key, GrantScope::Content(digest)));
-        content.filter(|content| content.given >= repository.first)
+    /// `None` for a grant from before a revocation.
+    fn get(&self, key: GrantKey, scope: GrantScope) -> Option<AccessGrant> {
+        let accepted = self.live.get(&(key, GrantScope::Accepted))?;
+        self.live
+            .get(&(key, scope))
+            .copied()
+            .filter(|grant| grant.given >= accepted.first)
+    }
+
+    fn insert(&mut self, key: (GrantKey, GrantScope), grant: AccessGrant) {
+        self.live.insert(key, grant);
+        self.order.push_back((grant.given, key));
     }
 
     fn drop_oldest(&mut self, now: Duration) {

@@ -3,8 +3,7 @@
 //! The mirror signs in when the client itself would have: once for each token that the client fetches. So a changed password or
 //! permission counts as soon as it would without a mirror. A login is kept only for [renewal](super::renewal).
 //!
-//! The registry's token is kept for its life, by login and repository, or until the registry answers 401. Its grants
-//! can be used for an hour in an outage.
+//! The registry's token is kept for its life, by login and repository, or until the registry answers 401.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +13,9 @@ use darner_mirror_upstream::{LoginFailure, RegistryAccount, RequestBudget, Upstr
 use darner_proto::name::Repository;
 use darner_proto::timeouts;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
 use http::HeaderValue;
-use parking_lot::Mutex;
+
 use tokio::time::{Instant, timeout_at};
 
 use super::grants::{GrantKey, OUTAGE_GRANT_LIFETIME};
@@ -43,7 +43,6 @@ pub struct ClientLogin {
 
 #[derive(Debug)]
 pub struct ClientLogins {
-    /// They outlast their tokens: grants belong to a header, and an unreachable registry issues no new one.
     sessions: Arc<LazyCache<SessionKey, LoginSession>>,
     with_accounts: Arc<LazyCache<Repository, ()>>,
     sign_ins: Flights<SessionKey, LoginOutcome>,
@@ -53,26 +52,8 @@ pub struct ClientLogins {
 #[derive(Clone)]
 struct LoginSession {
     header: Option<HeaderValue>,
-    answered: Arc<Mutex<AnsweredHeaders>>,
     began_at: Instant,
     life: Duration,
-}
-
-/// The headers of one login that may have grants. A token service may outlast the registry, and its new tokens have none.
-#[derive(Default)]
-struct AnsweredHeaders {
-    last: Option<HeaderValue>,
-    /// The last one that was sent content. A runtime that only checks a tag does so with a new token.
-    reader: Option<HeaderValue>,
-}
-
-/// What the registry's answer to a request shows about its login.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LoginEvidence {
-    Read,
-    Revoked,
-    /// A successful `HEAD`, or the refusal of something that the login never had.
-    Answered,
 }
 
 impl ClientLogin {
@@ -95,6 +76,10 @@ impl ClientLogin {
         self.account.as_ref()
     }
 
+    pub fn fingerprint(&self) -> GrantKey {
+        self.fingerprint
+    }
+
     fn key(&self, repository: &Repository) -> SessionKey {
         (repository.clone(), self.fingerprint)
     }
@@ -115,7 +100,7 @@ impl ClientLogins {
     pub fn new(shutdown: &ProcessShutdown) -> Self {
         // The key and the cache entry take about 512 bytes.
         let size =
-            |session: &LoginSession| 512 + 3 * session.header.as_ref().map_or(0, HeaderValue::len);
+            |session: &LoginSession| 512 + session.header.as_ref().map_or(0, HeaderValue::len);
         Self {
             sessions: Arc::new(LazyCache::recently_used(
                 MAX_SESSION_BYTES,
@@ -146,21 +131,18 @@ impl ClientLogins {
             .running_before(&key, now)
             .filter(|_| !resolves_name);
         let waited = running.map_or(Duration::ZERO, |(began_at, _)| now - began_at);
-        let sign_in = |budget: RequestBudget| {
-            self.sign_in(
-                upstream.within(&budget),
-                login.key(repository),
-                login.account.clone(),
-            )
-        };
+        let sign_in = self.sign_in(
+            upstream.within(budget),
+            login.key(repository),
+            login.account.clone(),
+        );
         // An old sign-in may hang on a connection that an outage has cut, so a new pull does not wait for it.
-        let flight = match now.checked_sub(timeouts::SLOW_REGISTRY) {
-            Some(since) if resolves_name => {
-                self.sign_ins
-                    .join((key, since), Duration::ZERO, budget, sign_in)
-            }
-            _ => self.sign_ins.join_any(key, budget, sign_in),
-        };
+        let since = now
+            .checked_sub(timeouts::SLOW_REGISTRY)
+            .filter(|_| resolves_name);
+        let flight = self
+            .sign_ins
+            .join(key, since, Duration::ZERO, sign_in.boxed());
         let outcome = timeout_at(budget.deadline() - waited, flight).await;
         outcome.unwrap_or(Err(LoginFailure::Slow))
     }
@@ -183,11 +165,6 @@ impl ClientLogins {
             }
             let session = LoginSession {
                 header: header.clone(),
-                answered: sessions
-                    .get(&key)
-                    .await
-                    .map(|earlier| earlier.answered)
-                    .unwrap_or_default(),
                 began_at: Instant::now(),
                 life: life.unwrap_or(GRANT_LIFETIME),
             };
@@ -196,42 +173,7 @@ impl ClientLogins {
         }
     }
 
-    /// The header under which the login may have a grant for an outage.
-    pub async fn last(&self, repository: &Repository, login: &ClientLogin) -> Option<HeaderValue> {
-        let session = self.sessions.get(&login.key(repository)).await?;
-        session.answered.lock().last.clone().or(session.header)
-    }
-
-    /// The last header of the login that was sent content, unless the registry has refused the login since.
-    pub async fn last_reader(
-        &self,
-        repository: &Repository,
-        login: &ClientLogin,
-    ) -> Option<HeaderValue> {
-        let session = self.sessions.get(&login.key(repository)).await?;
-        session.answered.lock().reader.clone()
-    }
-
-    /// The registry has granted or refused a request with this header of the login.
-    pub async fn record_answer(
-        &self,
-        repository: &Repository,
-        login: &ClientLogin,
-        header: Option<HeaderValue>,
-        evidence: LoginEvidence,
-    ) {
-        if let Some(session) = self.sessions.get(&login.key(repository)).await {
-            let mut answered = session.answered.lock();
-            match evidence {
-                LoginEvidence::Read => answered.reader.clone_from(&header),
-                LoginEvidence::Revoked => answered.reader = None,
-                LoginEvidence::Answered => {}
-            }
-            answered.last = header;
-        }
-    }
-
-    /// Whether any account may have such a grant in the repository.
+    /// Whether any account may have a grant for an outage in the repository.
     pub fn has_any(&self, repository: &Repository) -> bool {
         self.with_accounts.contains_key(repository)
     }

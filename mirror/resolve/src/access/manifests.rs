@@ -48,7 +48,7 @@ impl AccessChecker {
     ) -> Result<Box<GrantedContent>, OwnAnswer> {
         let (requested_ms, is_get) = (now_ms(), method == Method::GET);
         let response = upstream.forward(request.to_forwarded(method)).await;
-        let response = self.successful(&request, response, requested_ms).await?;
+        let response = self.successful(&request, response).await?;
         let known =
             described_by(&response.headers, &request.target).ok_or(OwnAnswer::Undescribed)?;
         let mut manifest = None;
@@ -109,12 +109,20 @@ impl AccessChecker {
             ServedFrom::Upstream
         };
         let bytes = held.or(granted.manifest).unwrap_or_default();
-        if !upstream.head_proves_access() {
-            for (digest, link) in links(&bytes) {
-                self.listed
-                    .insert((repository.clone(), digest), link.size)
-                    .await;
-            }
+        let listed = links(&bytes);
+        if let Some(key) = self.outage_key(&granted.request) {
+            let access = self.access();
+            access
+                .grants()
+                .extend(access.now(), key, digest, listed.iter().map(|it| it.0));
+        }
+        for (digest, link) in listed
+            .into_iter()
+            .filter(|_| !upstream.head_proves_access())
+        {
+            self.listed
+                .insert((repository.clone(), digest), link.size)
+                .await;
         }
         Ok(ManifestBytes {
             media_type: granted.known.link.media_type,

@@ -19,7 +19,7 @@ pub enum LookupAnswer {
     Refused(LookupRefusal),
     /// Upstream has removed it; this is the last public answer.
     Removed(PublicContent),
-    /// Upstream gave no usable answer, and nothing is held.
+    /// Upstream gave no usable answer.
     Unavailable(LookupFailure),
 }
 
@@ -40,13 +40,15 @@ pub enum RefusalKind {
 }
 
 impl LookupAnswer {
-    /// How the registry has failed the look-up, whether there is a stale answer or not.
     pub fn failure(&self) -> Option<FailureCause> {
         match self {
-            Self::Found(found) => found.outage,
             Self::Unavailable(failure) => Some(failure.cause),
-            Self::Refused(_) | Self::Removed(_) => None,
+            _ => None,
         }
+    }
+
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::Refused(refusal) if refusal.kind == RefusalKind::NotFound)
     }
 }
 
@@ -79,14 +81,10 @@ pub struct PublicContent {
     pub from: ServedFrom,
     /// Milliseconds since upstream confirmed it.
     pub age_ms: u64,
-    /// Milliseconds since a renewal found that the tag and this digest still exist.
-    pub renewed_age_ms: Option<u64>,
     /// Milliseconds for which the repository still counts as public.
     pub public_ms: u64,
     /// Beyond its freshness time; upstream cannot be asked, or no longer has it.
     pub stale: bool,
-    /// Why upstream has not confirmed it, if this node knows.
-    pub outage: Option<FailureCause>,
     /// The registry has answered without a challenge, so it tells every runtime the same.
     pub unchallenged: bool,
 }
@@ -101,24 +99,14 @@ impl PublicContent {
             content: Bytes::new(),
             from,
             age_ms,
-            renewed_age_ms: None,
             public_ms: freshness::public_left(age_ms, false),
             stale: false,
-            outage: None,
             unchallenged: false,
         }
     }
 
-    /// Milliseconds since upstream last had it, for a pull or for a renewal.
-    pub(super) fn seen_age_ms(&self) -> u64 {
-        self.age_ms.min(self.renewed_age_ms.unwrap_or(u64::MAX))
-    }
-
-    pub(super) fn is_in_first_day(&self) -> bool {
-        self.seen_age_ms() < super::freshness::millis(super::MAX_STALE_AGE)
-    }
-
-    pub(super) fn with_manifest(self, media_type: String, content: Bytes) -> Self {
+    #[must_use]
+    pub fn with_manifest(self, media_type: String, content: Bytes) -> Self {
         Self {
             media_type,
             size: content.len() as u64,
@@ -138,9 +126,7 @@ impl From<LookupAnswer> for ResolveReply {
                 age_ms: found.age_ms,
                 public_ms: found.public_ms,
                 stale: found.stale,
-                outage: found.outage,
-                renewed_age_ms: found.renewed_age_ms,
-                fresh_by_default: true,
+
                 unchallenged: found.unchallenged,
                 content: found.content.into(),
             }),
@@ -206,10 +192,7 @@ pub(super) fn accept(
         },
         age_ms: found.age_ms,
         public_ms: found.public_ms,
-        // A mirror is asked about a tag only while upstream is unreachable.
-        stale: found.stale || !is_seed && digest_of(target).is_none(),
-        outage: found.outage.filter(|_| is_seed),
-        renewed_age_ms: found.renewed_age_ms,
+        stale: found.stale,
         unchallenged: found.unchallenged,
     }))
 }

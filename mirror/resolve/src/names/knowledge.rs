@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use darner_mirror_swarm::{MAX_OWNERS, PeerError};
+use darner_mirror_swarm::MAX_OWNERS;
 use darner_mirror_upstream::{ManifestKnowledge, PrivateOpening, RegistryHealth, serves_models};
 use darner_proto::id::{Host, Role, registry_key};
 use darner_proto::name::{Reference, RegistryName, Repository};
@@ -125,22 +125,15 @@ impl ManifestKnowledge for NodeKnowledge {
     }
 }
 
-impl OtherNodes {
+impl Resolver {
     /// Probes the repository's registry. The hub for models has no `/v2/`, and counts as healthy.
-    pub(super) async fn health(&self, repository: &Repository) -> RegistryHealth {
-        match self.records.upstream(repository) {
+    pub async fn health(&self, repository: &Repository) -> RegistryHealth {
+        match self.nodes.records.upstream(repository) {
             Some(upstream) if !serves_models(&repository.registry) => {
                 Box::pin(upstream.probe()).await
             }
             _ => RegistryHealth::Healthy,
         }
-    }
-}
-
-impl Resolver {
-    /// Probes the repository's registry.
-    pub async fn health(&self, repository: &Repository) -> RegistryHealth {
-        self.nodes.health(repository).await
     }
 
     /// Replaces the private manifests that probes may request.
@@ -163,8 +156,7 @@ impl Resolver {
         }
     }
 
-    /// Whether an owning seed finds the registry down, and none finds otherwise. A seed of version 0.5.0 cannot tell, and then this
-    /// node's own probe decides, as in that version.
+    /// Whether an owning seed finds the registry down, and none finds otherwise.
     pub async fn seeds_find_down(&self, repository: &Repository) -> bool {
         let question = RegistryQuestion {
             registry: repository.registry.clone(),
@@ -174,11 +166,13 @@ impl Resolver {
         seeds.retain(|it| it.role == Role::Seed);
         let ask = async |seed: &Host| {
             let asked = self.nodes.peers.ask_about_registry(seed, &question);
-            match timeout(timeouts::OWNER_ANSWER, asked).await.ok()? {
-                Ok(knowledge) => Some(knowledge.is_down),
-                Err(PeerError::NotHeld) => Some(true),
-                Err(_) => None,
-            }
+            Some(
+                timeout(timeouts::OWNER_ANSWER, asked)
+                    .await
+                    .ok()?
+                    .ok()?
+                    .is_down,
+            )
         };
         let verdicts = join_all(seeds.iter().map(ask)).await;
         verdicts.contains(&Some(true)) && !verdicts.contains(&Some(false))

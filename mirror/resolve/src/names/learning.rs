@@ -8,9 +8,11 @@ use darner_mirror_upstream::declared_media_type;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::Manifest;
+use darner_proto::outage::choice::{ClaimedRecord, RecordWeight};
 use darner_proto::peer::ResolveTarget;
 use futures_util::future::BoxFuture;
 
+use super::renewal::before_all_pulls;
 use super::{
     Asker, HeldName, LookupAnswer, RefusalKind, RenewalOutcome, Resolver, background_budget,
     children,
@@ -44,7 +46,7 @@ pub struct RuntimeManifest {
 impl From<RenewalOutcome> for LearnImageOutcome {
     fn from(outcome: RenewalOutcome) -> Self {
         match outcome {
-            RenewalOutcome::Exists(_) | RenewalOutcome::ExistsWithoutSeed(_) => Self::Public,
+            RenewalOutcome::Exists(_) => Self::Public,
             RenewalOutcome::Refused => Self::NotPublic,
             RenewalOutcome::Unanswered => Self::Unanswered,
         }
@@ -57,7 +59,7 @@ impl RuntimeManifest {
             repository: repository.clone(),
             reference,
             digest: self.digest,
-            pulled_ms: self.pulled_ms,
+            pulled_ms: before_all_pulls(self.pulled_ms),
         }
     }
 }
@@ -83,7 +85,7 @@ impl Resolver {
     }
 
     /// As [`Resolver::learn_image`], in a repository that has been [`LearnImageOutcome::Private`]. It begins with a renewal,
-    /// whose answer a seed shares among all nodes.
+    /// whose answer the owners share among all nodes.
     pub fn learn_private_image<'a>(
         &'a self,
         repository: &'a Repository,
@@ -91,12 +93,7 @@ impl Resolver {
     ) -> BoxFuture<'a, LearnImageOutcome> {
         Box::pin(async move {
             let name = manifest.named(repository, Reference::Digest(manifest.digest));
-            let outcome = if self.has_seeds(repository) {
-                self.repeat_at_seed(&name).await
-            } else {
-                self.renew(&name).await
-            };
-            match outcome.into() {
+            match self.renew(&name).await.into() {
                 LearnImageOutcome::Public => self.learn_image(repository, manifest).await,
                 _ => LearnImageOutcome::Private,
             }
@@ -128,13 +125,16 @@ impl Resolver {
             let Reference::Tag(tag) = reference else {
                 return outcome;
             };
-            let known = records.store.tag(repository, tag);
-            if known.is_some_and(|it| {
-                it.digest == manifest.digest || it.checked_ms > manifest.pulled_ms
-            }) {
+            let name = manifest.named(repository, reference.clone());
+            // The runtime may have given the image this name itself, so the record vouches only once the owners confirm it.
+            let named = ClaimedRecord {
+                weight: RecordWeight::Unvouched,
+                ..ClaimedRecord::new(name.digest, name.pulled_ms)
+            };
+            records.keep_tag(repository, tag, &named);
+            if records.store.tag_vouches(repository, tag) {
                 return outcome;
             }
-            let name = manifest.named(repository, reference.clone());
             self.renew(&name).await.into()
         })
     }

@@ -22,30 +22,16 @@ pub(super) fn trusted(target: &ResolveTarget, mut hosts: Vec<Host>) -> Vec<Host>
     hosts
 }
 
-/// The repository's owners that come before this node, in rendezvous order.
-pub(super) fn owners(repository: &Repository, owners: &[Host], me: &HostId) -> Vec<Host> {
-    let key = repository_key(repository);
-    rendezvous::order_by_weight(&key, owners, |host| host)
-        .into_iter()
-        .take(MAX_OWNERS)
-        .take_while(|host| host.id != *me)
-        .cloned()
-        .collect()
+/// The repository's owners among the `candidates`, in rendezvous order.
+pub(super) fn all(repository: &Repository, candidates: &[Host]) -> Vec<Host> {
+    let ordered = rendezvous::order_by_weight(&repository_key(repository), candidates, |host| host);
+    ordered.into_iter().take(MAX_OWNERS).cloned().collect()
 }
 
-/// The repository's owners except this node, in rendezvous order.
-pub(super) fn others(repository: &Repository, owners: &[Host], me: &HostId) -> Vec<Host> {
-    let ordered = rendezvous::order_by_weight(&repository_key(repository), owners, |host| host);
-    let owners = ordered.into_iter().take(MAX_OWNERS);
-    owners.filter(|host| host.id != *me).cloned().collect()
-}
-
-/// The seed that is asked for the repository's tags when this one is gone.
-pub(super) fn next_seed(repository: &Repository, owners: &[Host], me: &HostId) -> Option<Host> {
-    let key = repository_key(repository);
-    let seeds = owners.iter().filter(|host| host.role == Role::Seed);
-    let mut seeds = rendezvous::order_by_weight(&key, seeds, |host| host).into_iter();
-    seeds.find(|host| host.id != *me).cloned()
+/// The repository's owners that come before this node.
+pub(super) fn owners(repository: &Repository, candidates: &[Host], me: &HostId) -> Vec<Host> {
+    let all = all(repository, candidates).into_iter();
+    all.take_while(|host| host.id != *me).collect()
 }
 
 /// Other nodes to ask, deduplicated: holders of the content or the tag first, then holders of the repository's records.

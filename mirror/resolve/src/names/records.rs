@@ -21,6 +21,7 @@ use darner_mirror_upstream::{
 use darner_proto::digest::Digest;
 use darner_proto::id::{registry_key, repository_key, tag_key};
 use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::outage::choice::{ClaimedRecord, RecordWeight, TagClaim};
 use darner_proto::peer::{ResolveReply, ResolveTarget};
 use darner_service::clock::now_ms;
 use http::HeaderValue;
@@ -45,8 +46,6 @@ pub(super) enum StalenessLimit {
     Fresh,
     /// Stale too, because upstream cannot be asked.
     Stretched,
-    /// The same after a failure that ends the cover after a day.
-    FirstDay,
     /// Stale too, because upstream has removed the content.
     Removed,
 }
@@ -63,7 +62,7 @@ impl StalenessLimit {
     fn admits(self, state: RecordFreshness) -> bool {
         match self {
             Self::Fresh => state == RecordFreshness::Fresh,
-            Self::Stretched | Self::FirstDay | Self::Removed => state <= RecordFreshness::Stretched,
+            Self::Stretched | Self::Removed => state <= RecordFreshness::Stretched,
         }
     }
 }
@@ -144,7 +143,7 @@ impl Records {
             })
     }
 
-    /// Answers from the records, if possible.
+    /// Answers from the records, if possible. A tag is only answered while it is fresh.
     pub(super) async fn held(
         &self,
         repository: &Repository,
@@ -162,7 +161,7 @@ impl Records {
         let mut found = self
             .look_up_record(repository, target, limit, lifetimes)
             .await?;
-        if self.is_withdrawn(repository, target, &found.digest, None) {
+        if self.is_withdrawn(repository, target, &found.digest) {
             return None;
         }
         found.age_ms = confirmed_for.map_or(found.age_ms, freshness::millis);
@@ -171,73 +170,74 @@ impl Records {
         Some(found)
     }
 
-    /// A stale answer with another image of the tag than `newest`.
-    pub(super) async fn held_other_than(
+    /// What this node tells others about a public tag. `is_removed` says that the registry has reported it missing.
+    pub(super) fn claims(
         &self,
         repository: &Repository,
         tag: &Tag,
-        newest: &Digest,
-    ) -> Option<PublicContent> {
-        let (target, limit) = (
-            ResolveTarget::Manifest(Reference::Tag(tag.clone())),
-            StalenessLimit::Stretched,
-        );
-        let record = self.store.other_tag_record(repository, tag, newest)?;
-        if self.store.tag(repository, tag).as_ref() == Some(&record) {
-            return self.held(repository, &target, limit).await;
-        }
-        let lifetimes = self.lifetimes(
-            &self.upstream(repository)?,
-            repository,
-            Some(&target),
-            limit,
-        );
-        let age = self
-            .age(record.checked_ms, (Duration::ZERO, lifetimes.tag.1))
-            .await;
-        if self.is_deleted(repository, &target) || !limit.admits(age.state) {
-            return None;
-        }
-        let found = self
-            .held(repository, &target.by_digest(record.digest), limit)
-            .await?;
-        Some(PublicContent {
-            age_ms: age.age_ms,
-            stale: true,
-            public_ms: freshness::public_left(found.age_ms, true),
-            ..found
-        })
+        is_removed: bool,
+    ) -> Vec<TagClaim> {
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
+        let withdrawn_ms = [None, Some(&target)].map(|it| self.withdrawn_at(repository, it));
+        let withdrawal =
+            withdrawn_ms
+                .into_iter()
+                .flatten()
+                .max()
+                .map(|at_ms| TagClaim::Withdrawal {
+                    at_ms,
+                    is_private: false,
+                });
+        let limit = if is_removed {
+            StalenessLimit::Removed
+        } else {
+            StalenessLimit::Stretched
+        };
+        let record = self.store.tag(repository, tag).map(|record| {
+            let image = target.by_digest(record.digest);
+            let is_served = self.served_until_ms(repository, Some((tag, &record)), limit)
+                > Some(now_ms())
+                && self.withdrawn_at(repository, Some(&image)).is_none();
+            let weight = match (is_served, self.store.tag_vouches(repository, tag)) {
+                (false, _) => RecordWeight::Expired,
+                (true, false) => RecordWeight::Unvouched,
+                (true, true) => RecordWeight::Vouching,
+            };
+            TagClaim::Record(ClaimedRecord {
+                seen_ms: self.tag_seen_at(repository, tag).unwrap_or(0),
+                weight,
+                ..ClaimedRecord::new(record.digest, record.checked_ms)
+            })
+        });
+        record.into_iter().chain(withdrawal).collect()
     }
 
-    /// When [`Records::held`] stops serving the repository in an outage, or a tag of it. This does not count as a use.
+    /// When this node stops serving the repository in an outage, or a tag of it. This does not count as a use.
     pub(super) fn served_until_ms(
         &self,
         repository: &Repository,
         tag: Option<(&Tag, &TagRecord)>,
+        limit: StalenessLimit,
     ) -> Option<u64> {
         let target = tag.map(|(tag, _)| ResolveTarget::Manifest(Reference::Tag(tag.clone())));
-        if target
-            .as_ref()
-            .is_some_and(|it| self.is_deleted(repository, it))
-        {
-            return None;
-        }
         let lifetimes = self.lifetimes(
             &self.upstream(repository)?,
             repository,
             target.as_ref(),
-            StalenessLimit::Stretched,
+            limit,
         );
         let end = |at_ms: u64, lasts| at_ms.min(now_ms()).saturating_add(freshness::millis(lasts));
-        let public_end = end(self.store.public_since(repository)?, lifetimes.public.1);
-        Some(tag.map_or(public_end, |(tag, record)| {
-            let seen_ms = self
-                .store
-                .tag_renewed_at(repository, tag)
-                .unwrap_or(0)
-                .max(record.checked_ms);
-            public_end.min(end(seen_ms, lifetimes.tag.1))
-        }))
+        let public_ms = self.store.public_since(repository)?;
+        let tag_end = tag.map(|(tag, record)| {
+            let pulled_ms = if record.is_demoted() {
+                public_ms
+            } else {
+                record.checked_ms
+            };
+            let renewed_ms = self.store.tag_renewed_at(repository, tag).unwrap_or(0);
+            end(pulled_ms.max(renewed_ms), lifetimes.tag.1)
+        });
+        Some(end(public_ms, lifetimes.public.1).min(tag_end.unwrap_or(u64::MAX)))
     }
 
     /// The time since upstream confirmed a manifest; `None` if that is too long ago.
@@ -302,30 +302,11 @@ impl Records {
         match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.store.tag(repository, tag)?;
-                let mut record_age = self.age(record.checked_ms, lifetimes.tag).await;
-                if record.is_demoted() {
-                    record_age.state = self
-                        .age(public_ms, (Duration::ZERO, lifetimes.tag.1))
-                        .await
-                        .state;
-                }
-                let mut renewed_age_ms = None;
-                if let Some(renewed_ms) = self.store.tag_renewed_at(repository, tag) {
-                    // A renewal does not say what the tag resolves to now, so it makes no record fresh.
-                    let renewed = self
-                        .age(renewed_ms, (Duration::ZERO, lifetimes.tag.1))
-                        .await;
-                    record_age.state = record_age.state.min(renewed.state);
-                    renewed_age_ms = Some(renewed.age_ms);
-                }
-                if !limit.admits(record_age.state) {
-                    return None;
-                }
-                let found = self.manifest(repository, &record.digest, limit, record_age, public);
-                Some(PublicContent {
-                    renewed_age_ms,
-                    ..found.await?
-                })
+                let record_age = self.age(record.checked_ms, lifetimes.tag).await;
+                let is_fresh = limit == StalenessLimit::Fresh && limit.admits(record_age.state);
+                (is_fresh && self.store.tag_vouches(repository, tag)).then_some(())?;
+                self.manifest(repository, &record.digest, limit, record_age, public)
+                    .await
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
                 self.manifest(repository, digest, limit, public, public)
@@ -488,59 +469,58 @@ impl Records {
         );
     }
 
-    /// Records what a tag resolves to, unless a newer record exists.
-    pub(super) fn keep_tag(
-        &self,
-        repository: &Repository,
-        tag: &Tag,
-        digest: Digest,
-        checked_ms: u64,
-    ) {
-        let (known, now) = (self.store.tag(repository, tag), now_ms());
-        if known
-            .as_ref()
-            .is_none_or(|known| freshness::replaces(checked_ms, known.checked_ms, now))
-        {
-            let record = TagRecord { digest, checked_ms };
-            log_failure(repository, self.store.set_tag(repository, tag, &record));
+    /// Records what a tag resolves to, unless this node has a newer record. One that vouches outranks one of the same digest that
+    /// does not.
+    pub(super) fn keep_tag(&self, repository: &Repository, tag: &Tag, record: &ClaimedRecord) {
+        let (store, digest) = (&self.store, record.digest);
+        let (known, vouches) = (
+            store.tag(repository, tag),
+            record.weight == RecordWeight::Vouching,
+        );
+        let is_same = known.as_ref().is_some_and(|it| it.digest == digest);
+        let replaces = match known {
+            Some(_) if is_same && vouches != store.tag_vouches(repository, tag) => vouches,
+            known => known
+                .is_none_or(|it| freshness::replaces(record.pulled_ms, it.checked_ms, now_ms())),
+        };
+        if replaces {
+            let stored = TagRecord {
+                digest,
+                checked_ms: record.pulled_ms,
+            };
+            log_failure(
+                repository,
+                store.set_tag_vouching((repository, tag), &stored, vouches),
+            );
         }
-        if known.is_none_or(|known| known.digest != digest) {
+        let renewed_ms = store.tag_renewed_at(repository, tag);
+        if record.seen_ms > record.pulled_ms
+            && (vouches || !store.tag_vouches(repository, tag))
+            && renewed_ms.is_none_or(|it| freshness::replaces(record.seen_ms, it, now_ms()))
+        {
+            log_failure(
+                repository,
+                store.renew_tag((repository, tag), &digest, record.seen_ms),
+            );
+        }
+        if !is_same {
             self.swarm.announce(vec![tag_key(repository, tag)]);
         }
     }
 
-    pub(super) fn forget_tag(&self, repository: &Repository, tag: &Tag) {
-        let forgotten = RecordsToRemove {
-            tags: vec![(repository.clone(), tag.clone())],
-            ..RecordsToRemove::default()
-        };
-        log_failure(repository, self.store.forget(&forgotten));
-    }
-
-    /// Records that the tag has once resolved to another image than it does now.
-    pub(super) fn keep_earlier_tag(&self, repository: &Repository, tag: &Tag, record: TagRecord) {
-        self.keep_tag(repository, tag, record.digest, record.checked_ms);
-        log_failure(
-            repository,
-            self.store.set_earlier_tag(repository, tag, record),
-        );
-    }
-
-    /// Records that the tag and `digest` both existed at `at_ms`, if the tag's record has that digest.
-    pub(super) fn keep_renewal(
+    /// Records that upstream had a name with this image at `record.seen_ms`, for anonymous clients.
+    pub(super) fn keep_name(
         &self,
         repository: &Repository,
-        tag: &Tag,
-        digest: &Digest,
-        at_ms: u64,
+        reference: &Reference,
+        record: &ClaimedRecord,
     ) {
-        let known = self.store.tag_renewed_at(repository, tag);
-        if known.is_none_or(|known| at_ms > known || known > now_ms()) {
-            log_failure(
-                repository,
-                self.store.renew_tag((repository, tag), digest, at_ms),
-            );
+        if let Reference::Tag(tag) = reference {
+            self.keep_tag(repository, tag, record);
         }
+        let target = ResolveTarget::Manifest(reference.clone());
+        self.reinstate(repository, &target, &record.digest, record.seen_ms);
+        self.keep_public(repository, record.seen_ms);
     }
 
     /// When upstream last had the tag, for a pull or for a renewal.
@@ -559,23 +539,32 @@ impl Records {
     ) {
         let known = self.store.tag(repository, tag);
         if let Some(known) = known.filter(|known| known.digest != *digest) {
-            let record = TagRecord {
-                checked_ms: known.checked_ms.min(latest_ms),
-                ..known
-            };
-            log_failure(repository, self.store.set_tag(repository, tag, &record));
+            self.backdate(
+                repository,
+                tag,
+                known.digest,
+                known.checked_ms.min(latest_ms),
+            );
         }
     }
 
     /// Backdates the records of all tags of a repository to `latest_ms` at the latest.
     pub(super) fn age_tags(&self, repository: &Repository, latest_ms: u64) {
         for (tag, digest) in self.store.tags_checked_after(repository, latest_ms) {
-            let record = TagRecord {
-                digest,
-                checked_ms: latest_ms,
-            };
-            log_failure(repository, self.store.set_tag(repository, &tag, &record));
+            self.backdate(repository, &tag, digest, latest_ms);
         }
+    }
+
+    fn backdate(&self, repository: &Repository, tag: &Tag, digest: Digest, checked_ms: u64) {
+        let (record, vouches) = (
+            TagRecord { digest, checked_ms },
+            self.store.tag_vouches(repository, tag),
+        );
+        log_failure(
+            repository,
+            self.store
+                .set_tag_vouching((repository, tag), &record, vouches),
+        );
     }
 
     /// Records that the repository was public at `since_ms`, unless upstream has refused it since.

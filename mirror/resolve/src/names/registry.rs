@@ -8,8 +8,8 @@
 //!
 //! Any successful anonymous request for content also confirms that the repository is public.
 //!
-//! A registry that is going down may refuse a token that it has just issued, and one that has just returned passes the probe after
-//! a refusal. So around a failure, a refusal withdraws a held name only if the registry repeats it.
+//! A refusal is [judged](crate::judge). A registry that has just returned passes the probe, although its gateway has refused the
+//! request a moment earlier. So a refusal withdraws a held name only if the registry repeats it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,13 @@ use std::time::Duration;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::{
     Access, FetchedManifest, ManifestHead, RequestBudget, Upstream, UpstreamError,
-    UpstreamErrorKind, UpstreamRefusal, Watched, declared_media_type,
+    UpstreamErrorKind, UpstreamRefusal, declared_media_type,
 };
 use darner_proto::digest::Digest;
-use darner_proto::id::Role;
-use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{FailureCause, HeldDigest, LookupFailure, ResolveTarget};
+
+use darner_proto::name::{Reference, Repository};
+use darner_proto::outage::choice::ClaimedRecord;
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveMode, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
@@ -34,10 +35,11 @@ use tokio::time::Instant;
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind, digest_of};
 use super::coalescing::{self, UPSTREAM_PACING};
 use super::nodes::OtherNodes;
-use super::outage_probe::RefusedRequest;
+
 use super::records::{Records, StalenessLimit};
-use super::refusals::refusal_kind;
+use super::renewal::HeldName;
 use crate::flights::Flights;
+use crate::judge::{Judgement, RefusedSender, judge_refusal};
 use crate::served_from::ServedFrom;
 
 /// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
@@ -52,18 +54,15 @@ type CheckResult = Result<PublicContent, CheckFailure>;
 pub(super) enum CheckMethod {
     /// The requests of the table.
     Head,
-    /// The same, after a seed has found that the registry refuses everyone. A refusal then withdraws nothing.
-    HeadInRefusal,
     /// Only the `GET` that a client has sent.
     Get,
 }
 
 #[derive(Debug, Clone)]
 enum CheckFailure {
-    /// `None` if the registry demands a login.
-    Refused(Option<UpstreamRefusal>),
-    /// The token service has responded with 403.
-    TokenForbidden,
+    Refused(UpstreamRefusal),
+    /// The token service has refused, with this status.
+    LoginDemanded(StatusCode),
     Failed(LookupFailure),
 }
 
@@ -85,13 +84,11 @@ struct SharedChecks {
 #[derive(Clone)]
 struct RunningCheck {
     shared: Arc<SharedChecks>,
-    /// Its requests count against `budget`.
+    /// Its requests count against the first caller's budget.
     upstream: Upstream,
-    budget: RequestBudget,
     repository: Repository,
     target: ResolveTarget,
     requested_ms: u64,
-    is_renewal: bool,
 }
 
 impl RegistryChecks {
@@ -126,169 +123,136 @@ impl RegistryChecks {
         }
         let may_be_old = digest_of(target).is_some() || records.fresh_for_ms(repository) > 0;
 
-        let (checks, own_key) = (self.clone(), key.clone());
-        let run = |budget| async move { checks.ask(own_key, &budget).await };
+        let (checks, own_key, budget) = (self.clone(), key.clone(), budget.clone());
+        let check = async move { checks.ask(own_key, &budget).await };
         coalescing::join(
             &self.0.checks,
             (key, since),
             (UPSTREAM_PACING, may_be_old),
-            budget,
-            run,
+            check.boxed(),
         )
         .await
     }
 
     /// Asks upstream now, even if a fresh record exists.
     pub(super) async fn ask(&self, key: CheckKey, budget: &RequestBudget) -> LookupAnswer {
-        let (repository, target, method) = key.clone();
-        let Some(upstream) = self.0.nodes.records.upstream(&repository) else {
-            let detail = format!(
-                "{} is not configured on the node that was asked",
-                repository.registry
-            );
-            return LookupAnswer::Unavailable(FailureCause::NotContacted.with_detail(detail));
+        let check = match self.begin(&key.0, &key.1, budget).await {
+            Ok(check) => check,
+            Err(failure) => return failure,
         };
         if self
             .0
             .missing
             .get(&key)
             .await
-            .is_some_and(|missed| missed.elapsed() < upstream.tag_ttl())
+            .is_some_and(|missed| missed.elapsed() < check.upstream.tag_ttl())
         {
             return RefusalKind::NotFound.into();
         }
-        let before = upstream.status(None);
-        let has_substitute = before.is_cut_off()
-            && before.responded_at.is_none()
-            && Box::pin(self.0.nodes.is_held(&repository, &target, true)).await;
-        let upstream = if has_substitute {
-            upstream.with_substitute()
-        } else {
-            upstream
-        };
-        let (check, nodes) = (
-            self.begin(&upstream, &repository, &target, budget),
-            &self.0.nodes,
-        );
-        let answer = Box::pin(check.run(method)).await;
-        // The next seed owns other repositories, and would make their first client wait too.
-        if !before.is_cut_off()
-            && upstream.status(None).is_cut_off()
-            && nodes.swarm.me().role == Role::Seed
+        match check
+            .judged(key.2, || check.request(key.2).boxed())
+            .boxed()
+            .await
         {
-            nodes.have_owners_recheck(&key.0, &key.1).await;
-        }
-        answer
-    }
-
-    fn begin(
-        &self,
-        upstream: &Upstream,
-        repository: &Repository,
-        target: &ResolveTarget,
-        budget: &RequestBudget,
-    ) -> RunningCheck {
-        RunningCheck {
-            shared: self.0.clone(),
-            upstream: upstream.within(budget),
-            budget: budget.clone(),
-            repository: repository.clone(),
-            target: target.clone(),
-            requested_ms: now_ms(),
-            is_renewal: false,
+            Ok(found) => check.found(found).await,
+            Err(answer) => answer,
         }
     }
 
-    /// The digest that a renewal's `HEAD` gets for a name. Only a refusal is recorded, and no manifest is read.
+    /// The digest that a `HEAD` gets for a name. Only a refusal is recorded, and no manifest is read.
     pub(super) async fn head(
         &self,
         repository: &Repository,
         reference: &Reference,
         budget: &RequestBudget,
     ) -> Result<Option<Digest>, LookupAnswer> {
-        let upstream = self.0.nodes.records.upstream(repository);
-        let upstream = upstream.ok_or(FailureCause::NotContacted)?;
-        let target = ResolveTarget::Manifest(reference.clone());
-        let check = RunningCheck {
-            is_renewal: true,
-            ..self.begin(&upstream, repository, &target, budget)
-        };
+        let check = self
+            .begin(
+                repository,
+                &ResolveTarget::Manifest(reference.clone()),
+                budget,
+            )
+            .await?;
         let head = || {
             let head = check
                 .upstream
                 .head_manifest(&repository.name, reference, Access::Anonymous);
             head.map_err(|error| check.failure_of(&error)).boxed()
         };
-        Ok(check.until_certain(CheckMethod::Head, head).await?.digest)
+        Ok(check.judged(CheckMethod::Head, head).boxed().await?.digest)
     }
 
-    /// Sends a `HEAD` for the target. Succeeds if upstream gives a verdict.
-    pub(super) async fn probe(
+    async fn begin(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         budget: &RequestBudget,
-    ) -> Result<(), FailureCause> {
-        let upstream = self
-            .0
-            .nodes
-            .records
-            .upstream(repository)
-            .ok_or(FailureCause::NotContacted)?
-            .within(budget);
-        let (name, access) = (&repository.name, Access::Anonymous);
-        let error = match target {
-            ResolveTarget::Manifest(reference) => {
-                upstream.head_manifest(name, reference, access).await.err()
-            }
-            ResolveTarget::Blob(digest) => upstream.head_blob(name, digest, access).await.err(),
+    ) -> Result<RunningCheck, LookupAnswer> {
+        let nodes = &self.0.nodes;
+        let Some(mut upstream) = nodes.records.upstream(repository) else {
+            let detail = format!(
+                "{} is not configured on the node that was asked",
+                repository.registry
+            );
+            return Err(LookupAnswer::Unavailable(
+                FailureCause::NotContacted.with_detail(detail),
+            ));
         };
-        match error {
-            Some(error)
-                if !matches!(
-                    error.kind(),
-                    UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
-                ) =>
-            {
-                Err(error.failure_cause())
-            }
-            _ => Ok(()),
+        let status = upstream.status(None);
+        if status.is_cut_off()
+            && status.responded_at.is_none()
+            && nodes
+                .is_held(repository, target, RefusalKind::Target)
+                .boxed()
+                .await
+        {
+            upstream = upstream.with_substitute();
         }
+        Ok(RunningCheck {
+            shared: self.0.clone(),
+            upstream: upstream.within(budget),
+            repository: repository.clone(),
+            target: target.clone(),
+            requested_ms: now_ms(),
+        })
     }
 }
 
 impl RunningCheck {
-    async fn run(self, method: CheckMethod) -> LookupAnswer {
-        match self
-            .until_certain(method, || self.request(method).boxed())
-            .await
-        {
-            Ok(found) => self.found(found).await,
-            Err(answer) => answer,
-        }
-    }
-
-    /// Sends the request, and records a refusal. Around a failure, one that would withdraw a held name must come twice.
-    async fn until_certain<'a, T>(
+    /// Sends the request, and records a refusal that withdraws the name.
+    async fn judged<'a, T>(
         &self,
         method: CheckMethod,
         request: impl Fn() -> BoxFuture<'a, Result<T, CheckFailure>>,
     ) -> Result<T, LookupAnswer> {
-        let is_failing = || self.upstream.status(None).is_failing;
-        let mut is_repeat = false;
+        let (nodes, repository, target) = (&self.shared.nodes, &self.repository, &self.target);
+        let (was_served, mut is_repeat) = (nodes.records.has_record(repository, target), false);
         loop {
-            let was_failing = is_failing();
-            let refusal = match request().await {
+            let (refusal, demands_login) = match request().await {
                 Ok(answer) => return Ok(answer),
-                Err(failure) => self.refusal_of(failure, method).await?,
+                Err(CheckFailure::Failed(failure)) => {
+                    return Err(LookupAnswer::Unavailable(failure));
+                }
+                Err(CheckFailure::Refused(refusal)) => (refusal, false),
+                Err(CheckFailure::LoginDemanded(status)) => {
+                    (UpstreamRefusal::of_status(status), true)
+                }
             };
-            let (nodes, is_near_failure) = (&self.shared.nodes, was_failing || is_failing());
-            let would_withdraw = nodes.would_withdraw(&self.repository, &self.target, refusal.kind);
-            if is_repeat || !is_near_failure || !Box::pin(would_withdraw).await {
-                self.record_refusal(refusal.kind, method).await;
-                return Err(LookupAnswer::Refused(refusal));
+            let kind = if demands_login {
+                RefusalKind::Repository
+            } else {
+                nodes.records.refusal_kind(repository, &refusal, was_served)
+            };
+            let is_held = !is_repeat && nodes.is_held(repository, target, kind).await;
+            match judge_refusal(&self.upstream, &refusal, RefusedSender::Lookup, is_held).await {
+                Judgement::Failure(cause) => return Err(cause.into()),
+                Judgement::Withdraw if is_held => is_repeat = true,
+                Judgement::Withdraw | Judgement::PassOn => {
+                    self.record_refusal(kind, method).await;
+                    let response = (!demands_login).then_some(refusal);
+                    return Err(LookupAnswer::Refused(LookupRefusal { kind, response }));
+                }
             }
-            is_repeat = true;
         }
     }
 
@@ -301,7 +265,7 @@ impl RunningCheck {
             ResolveTarget::Manifest(Reference::Digest(digest))
                 if !(self.records().holds_manifest(digest) && self.upstream.is_same_for_all()) =>
             {
-                self.get_by_digest(*digest, self.budget.clone()).await
+                self.get_by_digest(*digest).await
             }
             ResolveTarget::Manifest(reference) => self.head_first(reference).await,
         }
@@ -313,16 +277,12 @@ impl RunningCheck {
             .upstream
             .head_manifest(&self.repository.name, reference, Access::Anonymous)
             .await;
-        let head = match head.map_err(|error| self.failure_of(&error)) {
-            Ok(ManifestHead {
+        let head = match head.map_err(|error| self.failure_of(&error))? {
+            ManifestHead {
                 manifest: Some(manifest),
                 ..
-            }) => return self.keep(manifest).await,
-            Ok(head) => head,
-            Err(failure @ CheckFailure::Failed(_)) => {
-                return self.of_stale_cache(reference).await.ok_or(failure);
-            }
-            Err(refusal) => return Err(refusal),
+            } => return self.keep(manifest).await,
+            head => head,
         };
         self.records()
             .keep_public(&self.repository, self.requested_ms);
@@ -333,100 +293,46 @@ impl RunningCheck {
             return Ok(held);
         }
         let Reference::Tag(tag) = reference else {
-            return self.get_by_digest(digest, self.budget.clone()).await;
+            return self.get_by_digest(digest).await;
         };
-        if let Some(found) = self
-            .shared
-            .nodes
-            .manifest_from_mirror(&self.repository, &digest)
-            .await
-        {
+        // The manifest may never arrive, and the tag's previous image must not stand in for it.
+        let (nodes, repository) = (&self.shared.nodes, &self.repository);
+        nodes.records.keep_tag(
+            repository,
+            tag,
+            &ClaimedRecord::new(digest, self.requested_ms),
+        );
+        if let Some(found) = nodes.manifest_from_mirror(repository, &digest).await {
             return Ok(self.fresh(&found));
         }
-        let of_holders = async { self.of_holders(tag, digest).await.map(Ok) };
-        match Watched::new(&self.budget, |budget| self.get_by_digest(digest, budget))
-            .or_substitute(of_holders)
-            .await
-        {
+        match self.get_by_digest(digest).await {
             // Some registries name a digest that they do not have.
-            Err(CheckFailure::Refused(Some(refusal))) if refusal.is_not_found() => {
+            Err(CheckFailure::Refused(refusal)) if refusal.is_not_found() => {
                 self.get(reference).await
             }
             Err(failure @ CheckFailure::Failed(_)) => {
-                self.of_holders(tag, digest).await.ok_or(failure)
+                let held = nodes
+                    .ask_holders(
+                        repository,
+                        &self.target.by_digest(digest),
+                        ResolveMode::Held,
+                    )
+                    .boxed()
+                    .await;
+                held.map(|it| self.fresh(&it)).ok_or(failure)
             }
             result => result,
         }
     }
 
-    /// The manifest that the registry has named for the tag and does not send. If no node has it either, the digest still outdates the
-    /// tag's records.
-    async fn of_holders(&self, tag: &Tag, named: Digest) -> Option<PublicContent> {
-        let (records, repository, target) = (
-            self.records(),
-            &self.repository,
-            self.target.by_digest(named),
-        );
-        if let Some(found) = Box::pin(self.shared.nodes.ask_holders(
-            repository,
-            &target,
-            StalenessLimit::Stretched,
-        ))
-        .await
-        {
-            return Some(self.fresh(&found));
-        }
-        let known = records.store.tag(repository, tag);
-        if known.is_some_and(|known| known.digest == named)
-            && records
-                .withdrawn_at(repository, Some(&self.target))
-                .is_none()
-        {
-            records.keep_tag(repository, tag, named, self.requested_ms);
-        } else {
-            records
-                .record_move(repository, tag, named, self.requested_ms)
-                .await;
-        }
-        None
-    }
-
-    /// A tag that a registry cache has marked as stale. A cache does not say how old that is, so this node's records come first.
-    async fn of_stale_cache(&self, reference: &Reference) -> Option<PublicContent> {
-        let (records, repository, target) = (self.records(), &self.repository, &self.target);
-        let is_withdrawn = [Some(target), None]
-            .into_iter()
-            .any(|name| records.withdrawn_at(repository, name).is_some());
-        if digest_of(target).is_some() || is_withdrawn || records.has_record(repository, target) {
-            return None;
-        }
-        let old = self
-            .upstream
-            .stale_manifest(&repository.name, reference)
-            .await?;
-        let found = PublicContent::new(old.digest, 0, ServedFrom::Upstream, 0);
-        Some(PublicContent {
-            stale: true,
-            ..found.with_manifest(old.media_type, old.bytes)
-        })
-    }
-
-    async fn get_by_digest(&self, digest: Digest, budget: RequestBudget) -> CheckResult {
-        let read = |budget: RequestBudget| {
-            let check = Self {
-                upstream: self.upstream.within(&budget),
-                budget,
-                ..self.clone()
-            };
-            async move { check.get(&Reference::Digest(digest)).await }
-        };
-        let key = (self.repository.clone(), digest);
+    async fn get_by_digest(&self, digest: Digest) -> CheckResult {
+        let (check, key) = (self.clone(), (self.repository.clone(), digest));
+        let read = async move { check.get(&Reference::Digest(digest)).await };
         // An older read may wait on a connection that an outage has left behind.
-        let now = Instant::now();
-        let since = now.checked_sub(timeouts::SILENT_READER).unwrap_or(now);
-        let reads = &self.shared.reads;
-        reads
-            .join((key, since), Duration::ZERO, &budget, read)
+        let since = Instant::now().checked_sub(timeouts::SILENT_READER);
+        self.shared
+            .reads
+            .join(key, since, Duration::ZERO, read.boxed())
             .await
     }
 
@@ -437,9 +343,10 @@ impl RunningCheck {
             .await;
         match read.map_err(|error| self.failure_of(&error))? {
             Ok(manifest) => self.keep(manifest).await,
-            Err(refusal) => Err(CheckFailure::Refused(
-                Some(refusal).filter(|one| one.status != StatusCode::UNAUTHORIZED),
-            )),
+            Err(refusal) if refusal.status == StatusCode::UNAUTHORIZED => {
+                Err(CheckFailure::LoginDemanded(refusal.status))
+            }
+            Err(refusal) => Err(CheckFailure::Refused(refusal)),
         }
     }
 
@@ -451,7 +358,7 @@ impl RunningCheck {
             .await
         {
             Ok(Ok(size)) => size,
-            Ok(Err(refusal)) => return Err(CheckFailure::Refused(Some(refusal))),
+            Ok(Err(refusal)) => return Err(CheckFailure::Refused(refusal)),
             Err(error) => return Err(self.failure_of(&error)),
         };
         // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is the `GET` that decides.
@@ -463,7 +370,7 @@ impl RunningCheck {
                 .upstream
                 .blob(&repository.name, digest, 0..size.min(1), size)
                 .await
-            && let refused @ (CheckFailure::Refused(_) | CheckFailure::TokenForbidden) =
+            && let refused @ (CheckFailure::Refused(_) | CheckFailure::LoginDemanded(_)) =
                 self.failure_of(&error)
         {
             return Err(refused);
@@ -536,18 +443,14 @@ impl RunningCheck {
             .and_then(|status| StatusCode::from_u16(status).ok());
         match error.kind() {
             UpstreamErrorKind::NotFound => {
-                CheckFailure::Refused(Some(UpstreamRefusal::of_status(StatusCode::NOT_FOUND)))
+                CheckFailure::Refused(UpstreamRefusal::of_status(StatusCode::NOT_FOUND))
             }
-            UpstreamErrorKind::Denied
-                if error.demands_login() && status == Some(StatusCode::FORBIDDEN) =>
-            {
-                CheckFailure::TokenForbidden
-            }
-            UpstreamErrorKind::Denied => CheckFailure::Refused(
-                status
-                    .filter(|_| !error.demands_login())
-                    .map(UpstreamRefusal::of_status),
-            ),
+            UpstreamErrorKind::Denied => match status {
+                Some(status) if !error.demands_login() => {
+                    CheckFailure::Refused(UpstreamRefusal::of_status(status))
+                }
+                status => CheckFailure::LoginDemanded(status.unwrap_or(StatusCode::UNAUTHORIZED)),
+            },
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid => {
                 tracing::warn!(source = %self.repository, error = %with_causes(error), "upstream cannot be asked about a repository");
                 CheckFailure::Failed(error.failure_cause().with_detail(error.to_string()))
@@ -558,63 +461,27 @@ impl RunningCheck {
     async fn found(&self, mut found: PublicContent) -> LookupAnswer {
         let (records, repository) = (self.records(), &self.repository);
         found.unchallenged = !self.upstream.challenges(&repository.name).await;
-        if found.stale {
-            return LookupAnswer::Found(found);
-        }
+
         records.reinstate(repository, &self.target, &found.digest, self.requested_ms);
         if matches!(self.target, ResolveTarget::Manifest(_)) && self.upstream.is_same_for_all() {
             records
                 .confirm(repository, found.digest, self.age_ms())
                 .await;
         }
-        if let ResolveTarget::Manifest(Reference::Tag(tag)) = &self.target {
-            let (nodes, known) = (&self.shared.nodes, records.store.tag(repository, tag));
-            records.keep_tag(repository, tag, found.digest, self.requested_ms);
-            nodes.replicate_to_next_seed(repository, &self.target);
-            if known.is_none_or(|known| known.digest != found.digest) {
-                let (digest, age_ms) = (found.digest, self.age_ms());
-                nodes.report_move(repository, &self.target, HeldDigest { digest, age_ms });
-            }
+        if let ResolveTarget::Manifest(reference @ Reference::Tag(tag)) = &self.target {
+            let (digest, pulled_ms) = (found.digest, self.requested_ms);
+            records.keep_tag(repository, tag, &ClaimedRecord::new(digest, pulled_ms));
+            self.shared.nodes.tell_owners(HeldName {
+                repository: repository.clone(),
+                reference: reference.clone(),
+                digest,
+                pulled_ms,
+            });
         }
         LookupAnswer::Found(PublicContent {
             age_ms: self.age_ms(),
             ..found
         })
-    }
-
-    /// Fails unless the registry has refused the target itself.
-    async fn refusal_of(
-        &self,
-        failure: CheckFailure,
-        method: CheckMethod,
-    ) -> Result<LookupRefusal, LookupAnswer> {
-        let (response, request) = match failure {
-            CheckFailure::Failed(failure) => return Err(LookupAnswer::Unavailable(failure)),
-            CheckFailure::TokenForbidden => (None, RefusedRequest::TokenForbidden),
-            CheckFailure::Refused(Some(it)) if it.status == StatusCode::FORBIDDEN => {
-                (Some(it), RefusedRequest::Forbidden)
-            }
-            CheckFailure::Refused(Some(it)) if it.is_not_found() && self.is_renewal => {
-                (Some(it), RefusedRequest::MissingInRenewal)
-            }
-            CheckFailure::Refused(response) => (response, RefusedRequest::Other),
-        };
-        let (nodes, records) = (&self.shared.nodes, self.records());
-        let (repository, target) = (&self.repository, &self.target);
-        let is_about_access = response
-            .as_ref()
-            .is_none_or(|response| response.status == StatusCode::FORBIDDEN);
-        if is_about_access && method == CheckMethod::HeadInRefusal {
-            return Err(FailureCause::RefusesAll.into());
-        }
-        let kind = refusal_kind(response.as_ref(), records.refused_name(repository, target));
-        if (is_about_access || kind == RefusalKind::NotFound)
-            && let Some(cause) =
-                Box::pin(nodes.outage_behind(repository, target, kind, request)).await
-        {
-            return Err(cause.into());
-        }
-        Ok(LookupRefusal { kind, response })
     }
 
     async fn record_refusal(&self, kind: RefusalKind, method: CheckMethod) {

@@ -1,43 +1,43 @@
-//! Checks that the name of a held image still exists, so that the cluster may serve it in an outage weeks after its pull.
+//! The owners confirm the names of held images at the registry, and holders learn the result from them.
 //!
-//! A renewal sends a `HEAD` for the name, and one for the held digest if a tag has moved. Registries count neither as a pull. It
-//! never moves a tag: in an outage a tag resolves to what the registry last named for a pull. A refusal withdraws the name, as
-//! in any look-up.
-//!
-//! A seed renews for the cluster, and without one each holder does. A seed that has no record of a tag takes the holder's,
-//! once the registry has confirmed that both the tag and the digest exist. Unless the tag still resolves to that digest, the
-//! record is dated so early that it outranks no node's own.
+//! A node tells both owners of each tag that the registry has resolved for it, so that two nodes vouch for a changed digest. It
+//! tells them again at each renewal, which finds out whether the name still exists. An owner sends a `HEAD` for the name, and one for
+//! the held digest if the tag has moved on. Registries count neither as a pull. A renewal never moves a tag: in an outage, a tag
+//! resolves to what the registry last named for a pull.
 
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::{Access, RequestBudget};
+use darner_mirror_upstream::RequestBudget;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{
-    FailureCause, HeldDigest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
+use darner_proto::outage::choice::{
+    ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagTrust, choose_tag,
 };
-use darner_proto::timeouts;
+use darner_proto::outage::claims::{ClaimQuestion, HeldDigest};
+use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::freshness::millis;
-use super::records::StalenessLimit;
-use super::{LookupAnswer, PublicContent, Resolver};
-use crate::served_from::ServedFrom;
+use super::nodes::OtherNodes;
+use super::{LookupAnswer, Resolver};
 
 /// A withdrawal may go unnoticed for this long.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-/// An answer serves the renewals of all holders for this long. None of them is due again at once.
-const SHARED_FOR: Duration = Duration::from_secs(11 * 1800);
+/// No name is renewed sooner after the registry's last answer.
+const SHORTEST_INTERVAL: Duration = Duration::from_secs(3600);
+/// A failed request stands for the renewals of all holders for this long.
+const FAILURE_SHARED_FOR: Duration = Duration::from_secs(30);
 const MAX_SHARED: u64 = 20_000;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Moves a time to the first weeks of 1970, and keeps the order of such times.
-const BACKDATING: u64 = 1000;
+/// Later times are those of pulls.
+const END_OF_BACKDATED_MS: u64 = 10_000_000_000;
 
-/// A name under which this node holds an image.
+/// A name under which a node holds an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldName {
     pub repository: Repository,
@@ -51,33 +51,38 @@ pub struct HeldName {
 pub enum RenewalOutcome {
     /// The registry had the name at this time, in Unix milliseconds.
     Exists(u64),
-    /// As `Exists`, but the [first seed](Resolver::first_seed) has had no part in it.
-    ExistsWithoutSeed(u64),
     Refused,
     Unanswered,
 }
 
-/// The registry's recent answers to renewals.
+/// The registry's recent answers to this owner, so that its requests do not grow with the number of holders.
 #[derive(Debug)]
 pub(super) struct RenewalChecks(LazyCache<(Repository, Reference), HeadAnswer>);
 
 #[derive(Debug, Clone, Copy)]
 struct HeadAnswer {
-    /// The digest, if the registry tells it.
-    named: Result<Option<Digest>, RenewalFailure>,
+    /// The digest, if the registry tells it. The error is `None` for a refusal.
+    named: Result<Option<Digest>, Option<FailureCause>>,
     at_ms: u64,
-}
-
-/// Why a name is not renewed.
-#[derive(Debug, Clone, Copy)]
-enum RenewalFailure {
-    Refused,
-    Failed(FailureCause),
 }
 
 impl Default for RenewalChecks {
     fn default() -> Self {
-        Self(LazyCache::expiring(MAX_SHARED, SHARED_FOR))
+        Self(LazyCache::expiring_by(MAX_SHARED, |answer| {
+            match answer.named {
+                Err(Some(_)) => FAILURE_SHARED_FOR,
+                _ => RENEWAL_INTERVAL,
+            }
+        }))
+    }
+}
+
+/// Moves a time to the first weeks of 1970, and keeps the order of such times.
+pub(super) fn before_all_pulls(at_ms: u64) -> u64 {
+    if at_ms < END_OF_BACKDATED_MS {
+        at_ms
+    } else {
+        at_ms / 1000
     }
 }
 
@@ -85,294 +90,282 @@ impl HeldName {
     pub fn target(&self) -> ResolveTarget {
         ResolveTarget::Manifest(self.reference.clone())
     }
+
+    /// Whether the name needs a renewal at `now_ms`. Each name has its own moment in the interval, the same on all nodes, which
+    /// spreads the requests.
+    pub fn is_due(&self, answered_ms: u64, now_ms: u64) -> bool {
+        let hash =
+            Digest::sha256(format!("{}:{}", self.repository, self.reference).as_bytes()).to_wire();
+        let interval = millis(RENEWAL_INTERVAL);
+        let phase = hash
+            .iter()
+            .fold(0, |sum, byte| (sum * 256 + u64::from(*byte)) % interval);
+        let has_passed_moment = (now_ms + phase) / interval != (answered_ms + phase) / interval;
+        // A time in the future is from a clock that has been set back.
+        let age_ms = now_ms.checked_sub(answered_ms);
+        age_ms.is_none_or(|age_ms| age_ms >= millis(SHORTEST_INTERVAL) && has_passed_moment)
+    }
+
+    fn question(&self) -> ClaimQuestion {
+        let held = HeldDigest {
+            digest: self.digest,
+            age_ms: now_ms().saturating_sub(self.pulled_ms),
+        };
+        ClaimQuestion {
+            confirm: Some(held),
+            ..ClaimQuestion::new(&self.repository, &self.reference)
+        }
+    }
+
+    /// Whether an owner with this record has nothing to learn from the holder.
+    fn is_covered_by(&self, record: &ClaimedRecord) -> bool {
+        record.weight == RecordWeight::Vouching
+            && (record.digest == self.digest || record.pulled_ms >= self.pulled_ms)
+    }
+}
+
+impl OtherNodes {
+    /// Has the other owners confirm a tag that the registry has just resolved for this node. Works in the background.
+    pub(super) fn tell_owners(&self, name: HeldName) {
+        let nodes = self.clone();
+        self.shutdown.spawn(async move {
+            for owner in nodes.other_owners(&name.repository) {
+                nodes.claims_of(&owner, &name.question()).await;
+            }
+        });
+    }
 }
 
 impl Resolver {
-    /// Has a seed renew the name. This node does so itself if that brings no recent answer.
+    /// The repository's owners in rendezvous order. This node may be one of them.
+    pub fn owners_of(&self, repository: &Repository) -> Vec<Host> {
+        self.nodes.all_owners(repository)
+    }
+
+    /// Has the owners confirm the name, and keeps what they vouch for.
     pub fn renew<'a>(&'a self, name: &'a HeldName) -> BoxFuture<'a, RenewalOutcome> {
         Box::pin(async move {
-            if let Some(outcome) = Box::pin(self.renew_at_seed(name)).await {
-                return outcome;
-            }
-            match Box::pin(self.renew_here(name, name.pulled_ms)).await {
-                Ok(at_ms) => RenewalOutcome::ExistsWithoutSeed(at_ms),
-                Err(RenewalFailure::Refused) => RenewalOutcome::Refused,
-                Err(RenewalFailure::Failed(_)) => RenewalOutcome::Unanswered,
-            }
-        })
-    }
-
-    /// The seed from which other nodes would get the tag in an outage now. `None` if that is this node, or if the name is
-    /// a digest, which nodes accept from any holder.
-    pub fn first_seed(&self, name: &HeldName) -> Option<Host> {
-        let is_tag = matches!(name.reference, Reference::Tag(_));
-        let first = self.renewing_seeds(name).into_iter().next();
-        first.filter(|_| is_tag && self.nodes.has_seeds(&name.repository))
-    }
-
-    /// Repeats the seed's part of a renewal. This node sends the registry no request for the name.
-    pub fn repeat_at_seed<'a>(&'a self, name: &'a HeldName) -> BoxFuture<'a, RenewalOutcome> {
-        Box::pin(async move {
-            let outcome = Box::pin(self.renew_at_seed(name)).await;
-            outcome.unwrap_or(RenewalOutcome::Unanswered)
-        })
-    }
-
-    fn renewing_seeds(&self, name: &HeldName) -> Vec<Host> {
-        let mut owners = self.nodes.owners(&name.repository, &name.target());
-        owners.retain(|owner| owner.role == Role::Seed);
-        owners
-    }
-
-    async fn renew_at_seed(&self, name: &HeldName) -> Option<RenewalOutcome> {
-        let (nodes, target) = (&self.nodes, name.target());
-        let held = HeldDigest {
-            digest: name.digest,
-            age_ms: now_ms().saturating_sub(name.pulled_ms),
-        };
-        let request = ResolveRequest::new(&name.repository, &target, ResolveMode::Renew(held));
-        for (position, seed) in self.renewing_seeds(name).iter().enumerate() {
-            let requested_ms = now_ms();
-            let seen_ms = match &name.reference {
-                Reference::Tag(_) => {
-                    match nodes.ask_node(seed, &request, timeouts::OWNER_ANSWER).await {
-                        Some(LookupAnswer::Found(found)) => {
-                            requested_ms.saturating_sub(found.seen_age_ms())
-                        }
-                        Some(other) if other.failure() == Some(FailureCause::NotContacted) => {
-                            continue;
-                        }
-                        Some(other) => return self.after_seed(name, other.failure()).await,
-                        None => continue,
-                    }
+            let (nodes, repository, target) = (&self.nodes, &name.repository, name.target());
+            let (mut claims, mut asked) = (Vec::new(), Vec::new());
+            // One after the other, so that a second seed can copy the first one's answer. If seeds decline, mirrors follow.
+            while let Some(owner) = self
+                .owners_of(repository)
+                .into_iter()
+                .find(|it| !asked.contains(&it.id))
+            {
+                if owner.id != nodes.swarm.me().id {
+                    claims.extend(nodes.claims_of(&owner, &name.question()).await);
                 }
-                Reference::Digest(digest) => {
-                    match nodes.exchange(seed, &request, timeouts::OWNER_ANSWER).await {
-                        // A seed of an earlier version answers from its records, and tells no renewal.
-                        Some(ResolveReply::Found(found)) if found.digest == *digest => {
-                            let at_ms = requested_ms.saturating_sub(found.renewed_age_ms?);
-                            self.keep_digest(name, at_ms).ok()?
-                        }
-                        Some(ResolveReply::Unavailable { failure, .. }) => {
-                            return self.after_seed(name, Some(failure.cause)).await;
-                        }
-                        Some(_) => return self.recent_refusal(name),
-                        None => continue,
-                    }
-                }
+                asked.push(owner.id);
+            }
+            if asked.is_empty() || asked.contains(&nodes.swarm.me().id) {
+                let own = self.answer_claims(&name.question()).await.0;
+                claims.extend(own.into_iter().map(|it| (ClaimSource::Own, it)));
+            }
+            let is_recent = |at_ms: u64| {
+                now_ms().saturating_sub(at_ms) < millis(RENEWAL_INTERVAL + SHORTEST_INTERVAL)
             };
-            let is_recent = requested_ms.saturating_sub(seen_ms) < millis(RENEWAL_INTERVAL);
-            return is_recent.then_some(match position {
-                0 => RenewalOutcome::Exists(seen_ms),
-                _ => RenewalOutcome::ExistsWithoutSeed(seen_ms),
-            });
-        }
-        None
+            if let Ok(record) = choose_tag(&claims, TagTrust::default())
+                && is_recent(record.seen_ms)
+            {
+                nodes
+                    .records
+                    .keep_name(repository, &name.reference, &record);
+                return RenewalOutcome::Exists(record.seen_ms);
+            }
+            let names = [target.by_digest(name.digest), target];
+            let mut outcome = RenewalOutcome::Unanswered;
+            for name in &names {
+                nodes.learn_withdrawal(repository, name).await;
+                if nodes
+                    .records
+                    .withdrawal(repository, name)
+                    .is_some_and(|it| it.age_ms < millis(RENEWAL_INTERVAL))
+                {
+                    outcome = RenewalOutcome::Refused;
+                }
+            }
+            outcome
+        })
     }
 
-    /// The outcome after a seed has not renewed the name; `None` if this node is to try.
-    async fn after_seed(
+    /// This node's public claims for another node, and whether it declines the registry.
+    pub fn answer_claims<'a>(
+        &'a self,
+        question: &'a ClaimQuestion,
+    ) -> BoxFuture<'a, (Vec<TagClaim>, bool)> {
+        Box::pin(async move {
+            let Some(held) = question.confirm else {
+                return (self.nodes.own_claims(question), false);
+            };
+            let name = HeldName {
+                repository: question.repository.clone(),
+                reference: question.reference.clone(),
+                digest: held.digest,
+                pulled_ms: now_ms().saturating_sub(held.age_ms),
+            };
+            // At a slow registry the confirmation outlasts the other node's request.
+            let (resolver, confirmed) = (self.clone(), name.clone());
+            let confirmed = self
+                .nodes
+                .shutdown
+                .spawn(async move { resolver.confirm(&confirmed).await });
+            match confirmed.await.unwrap_or(Err(None)) {
+                Ok(Some(of_digest)) => (vec![TagClaim::Record(of_digest)], false),
+                Ok(None) | Err(None) => (self.nodes.own_claims(question), false),
+                Err(Some(cause)) => (
+                    Vec::new(),
+                    matches!(
+                        cause,
+                        FailureCause::NotContacted | FailureCause::RefusesNode
+                    ),
+                ),
+            }
+        })
+    }
+
+    /// Returns the record of a name that is a digest, which the store does not keep. Fails like [`HeadAnswer::named`].
+    async fn confirm(
         &self,
         name: &HeldName,
-        failure: Option<FailureCause>,
-    ) -> Option<RenewalOutcome> {
-        // This node may know no second repository, and would take that outage for the withdrawal of its name.
-        if failure == Some(FailureCause::RefusesAll) {
-            let upstream = self.nodes.records.upstream(&name.repository)?;
-            let head =
-                upstream.head_manifest(&name.repository.name, &name.reference, Access::Anonymous);
-            if !matches!(timeout(HEAD_TIMEOUT, Box::pin(head)).await, Ok(Ok(_))) {
-                return Some(RenewalOutcome::Unanswered);
-            }
-        }
-        self.recent_refusal(name)
-    }
-
-    /// A seed reports a refusal as a withdrawal, which is recorded with its reply.
-    fn recent_refusal(&self, name: &HeldName) -> Option<RenewalOutcome> {
-        let withdrawal = self
-            .nodes
-            .records
-            .withdrawal(&name.repository, &name.target())?;
-        (withdrawal.age_ms < millis(RENEWAL_INTERVAL)).then_some(RenewalOutcome::Refused)
-    }
-
-    /// Renews a name for another node, which holds `held` under it.
-    pub(super) async fn answer_renewal(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        held: HeldDigest,
-    ) -> LookupAnswer {
-        let ResolveTarget::Manifest(reference) = target else {
-            return LookupAnswer::Unavailable(
-                FailureCause::Other.with_detail("a blob has no name to renew"),
-            );
-        };
-        let name = HeldName {
-            repository: repository.clone(),
-            reference: reference.clone(),
-            digest: *super::digest_of(target).unwrap_or(&held.digest),
-            pulled_ms: now_ms().saturating_sub(held.age_ms),
-        };
-        let (nodes, is_tag) = (&self.nodes, matches!(reference, Reference::Tag(_)));
-        if is_tag && !nodes.records.has_record(repository, target) {
-            nodes.copy_from_seed(repository, target).await;
-        }
-        match self.renew_here(&name, name.pulled_ms / BACKDATING).await {
-            Ok(_) if is_tag => {
-                self.held_only(repository, target, StalenessLimit::Stretched)
-                    .await
-            }
-            Ok(at_ms) => {
-                let age_ms = now_ms().saturating_sub(at_ms);
-                LookupAnswer::Found(PublicContent {
-                    renewed_age_ms: Some(age_ms),
-                    ..PublicContent::new(name.digest, 0, ServedFrom::Store, age_ms)
-                })
-            }
-            // The reply has the withdrawal with its time, which the other node compares with its own pulls.
-            Err(RenewalFailure::Refused) => LookupAnswer::Unavailable(
-                FailureCause::Other.with_detail("the registry has refused the name"),
-            ),
-            Err(RenewalFailure::Failed(cause)) => cause.into(),
-        }
-    }
-
-    /// Returns when the registry had the name. `unconfirmed_ms` dates a record of a tag that has moved on since.
-    async fn renew_here(
-        &self,
-        name: &HeldName,
-        unconfirmed_ms: u64,
-    ) -> Result<u64, RenewalFailure> {
+    ) -> Result<Option<ClaimedRecord>, Option<FailureCause>> {
         match &name.reference {
-            Reference::Tag(tag) => self.renew_tag(name, tag, unconfirmed_ms).await,
+            Reference::Tag(tag) => self.confirm_tag(name, tag).boxed().await.map(|()| None),
             Reference::Digest(digest) => {
-                let (_, at_ms) = self.head(&name.repository, &name.reference).await?;
-                self.confirm_if_withdrawn(&name.repository, *digest, at_ms)
-                    .await?;
-                self.keep_digest(name, at_ms)
+                let (_, at_ms) = self.head(name, &name.reference, 0).await?;
+                let record = ClaimedRecord::new(*digest, at_ms);
+                self.keep_confirmed(name, &record).await?;
+                Ok(Some(record))
             }
         }
     }
 
-    async fn renew_tag(
-        &self,
-        name: &HeldName,
-        tag: &Tag,
-        unconfirmed_ms: u64,
-    ) -> Result<u64, RenewalFailure> {
-        let (records, repository, target) = (&self.nodes.records, &name.repository, name.target());
-        let known = records.store.tag(repository, tag);
-        let is_recent = |at_ms: &u64| {
-            now_ms()
-                .checked_sub(*at_ms)
-                .is_some_and(|age| age < millis(SHARED_FOR))
+    async fn confirm_tag(&self, name: &HeldName, tag: &Tag) -> Result<(), Option<FailureCause>> {
+        let (nodes, repository) = (&self.nodes, &name.repository);
+        let question = ClaimQuestion::new(repository, &name.reference);
+        let is_enough = |record: &ClaimedRecord| {
+            name.is_covered_by(record) && !name.is_due(record.seen_ms, now_ms())
         };
-        let is_ahead = known
-            .as_ref()
-            .is_some_and(|it| it.digest == name.digest || it.checked_ms > name.pulled_ms);
-        if is_ahead
-            && records.has_record(repository, &target)
-            && let Some(seen_ms) = records.tag_seen_at(repository, tag).filter(is_recent)
-        {
-            self.nodes.fetch_tagged_manifest(repository, &target).await;
-            return Ok(seen_ms);
-        }
-        // The holder may have pulled the tag past this seed, after the answer that renewals share.
-        let (shared, key) = (
-            &self.renewals.0,
-            (repository.clone(), name.reference.clone()),
+        let mut claims = Vec::from_iter(
+            nodes
+                .own_claims(&question)
+                .into_iter()
+                .map(|it| (ClaimSource::Own, it)),
         );
-        if shared
-            .get(&key)
-            .await
-            .is_some_and(|it| it.at_ms < name.pulled_ms)
-        {
-            shared.invalidate(&key).await;
-        }
-        let (current, mut at_ms) = self.head(repository, &name.reference).await?;
-        let pulled_ms = if current == Some(name.digest) {
-            name.pulled_ms
-        } else {
-            unconfirmed_ms
+        let chosen = |claims: &[_]| {
+            choose_tag(claims, TagTrust::default())
+                .ok()
+                .filter(is_enough)
         };
+        if nodes.swarm.me().role == Role::Seed {
+            claims.extend(
+                nodes
+                    .claims_of_all(&nodes.other_owners(repository), &question)
+                    .await,
+            );
+        }
+        if let Some(record) = chosen(&claims) {
+            nodes
+                .records
+                .keep_name(repository, &name.reference, &record);
+            return Ok(());
+        }
+        let known = nodes
+            .records
+            .store
+            .tag(repository, tag)
+            .filter(|_| nodes.records.store.tag_vouches(repository, tag));
+        // An answer from before the holder's pull will do only for a record that already has its digest.
+        let is_news =
+            !choose_tag(&claims, TagTrust::default()).is_ok_and(|it| it.digest == name.digest);
+        let (current, mut seen_ms) = self
+            .head(
+                name,
+                &name.reference,
+                if is_news { name.pulled_ms } else { 0 },
+            )
+            .await?;
         let (digest, pulled_ms) = match known {
-            Some(known) if known.digest == name.digest || known.checked_ms > pulled_ms => {
-                (known.digest, known.checked_ms)
+            Some(known) if known.checked_ms >= name.pulled_ms => (known.digest, known.checked_ms),
+            _ if current == Some(name.digest) => (name.digest, name.pulled_ms),
+            Some(known) => (known.digest, known.checked_ms),
+            // The tag has moved on, so only the holders know what was last pulled.
+            None => {
+                let claims = nodes.search_tag(&question, Vec::new()).await;
+                if claims
+                    .iter()
+                    .filter_map(|it| it.1.record())
+                    .any(|it| it.digest != name.digest)
+                {
+                    return Ok(());
+                }
+                (name.digest, before_all_pulls(name.pulled_ms))
             }
-            _ => (name.digest, pulled_ms),
         };
         if current != Some(digest) {
             // The tag was deleted, and now stands for another image.
-            if records.withdrawn_at(repository, Some(&target)).is_some() {
-                return Err(RenewalFailure::Refused);
+            if nodes
+                .records
+                .withdrawn_at(repository, Some(&name.target()))
+                .is_some()
+            {
+                return Ok(());
             }
-            at_ms = at_ms.min(self.head(repository, &Reference::Digest(digest)).await?.1);
+            seen_ms = seen_ms.min(self.head(name, &Reference::Digest(digest), 0).await?.1);
         }
-        self.confirm_if_withdrawn(repository, digest, at_ms).await?;
-        let is_new = records
-            .tag_seen_at(repository, tag)
-            .is_none_or(|seen_ms| seen_ms < at_ms);
-        records.keep_tag(repository, tag, digest, pulled_ms);
-        records.keep_renewal(repository, tag, &digest, at_ms);
-        let renewed = HeldName {
-            digest,
-            ..name.clone()
-        };
-        self.keep_digest(&renewed, at_ms)?;
-        self.nodes.fetch_tagged_manifest(repository, &target).await;
-        if is_new {
-            self.nodes.replicate_to_next_seed(repository, &target);
-        }
-        Ok(at_ms)
+        self.keep_confirmed(
+            name,
+            &ClaimedRecord {
+                seen_ms,
+                ..ClaimedRecord::new(digest, pulled_ms)
+            },
+        )
+        .await
     }
 
-    /// Records that the registry had the name and its digest at `at_ms`, unless it has refused them since.
-    fn keep_digest(&self, name: &HeldName, at_ms: u64) -> Result<u64, RenewalFailure> {
-        let (records, repository, target) = (&self.nodes.records, &name.repository, name.target());
-        records.reinstate(repository, &target, &name.digest, at_ms);
-        records.keep_public(repository, at_ms);
-        let is_refused = records.withdrawn_at(repository, None).is_some()
-            || records.is_withdrawn(repository, &target, &name.digest, None);
-        (!is_refused)
-            .then_some(at_ms)
-            .ok_or(RenewalFailure::Refused)
-    }
-
-    /// A registry may block only the `GET` of a manifest. So after a refusal, a `HEAD` at `at_ms` is not enough.
-    async fn confirm_if_withdrawn(
+    /// A registry may block only the `GET` of a manifest. So after a refusal, a `HEAD` is not enough.
+    async fn keep_confirmed(
         &self,
-        repository: &Repository,
-        digest: Digest,
-        at_ms: u64,
-    ) -> Result<(), RenewalFailure> {
-        let (records, target) = (
-            &self.nodes.records,
-            ResolveTarget::Manifest(Reference::Digest(digest)),
-        );
+        name: &HeldName,
+        record: &ClaimedRecord,
+    ) -> Result<(), Option<FailureCause>> {
+        let (records, repository) = (&self.nodes.records, &name.repository);
+        let image = name.target().by_digest(record.digest);
         let head_suffices = records
             .upstream(repository)
             .is_some_and(|it| it.is_same_for_all());
-        if head_suffices
-            || records
-                .withdrawn_at(repository, Some(&target))
-                .is_none_or(|since| since > at_ms)
+        if !head_suffices
+            && records
+                .withdrawn_at(repository, Some(&image))
+                .is_some_and(|it| it <= record.seen_ms)
         {
-            return Ok(());
+            let answer = self.check(repository, &image).await;
+            if !matches!(answer, LookupAnswer::Found(_)) {
+                return Err(answer.failure());
+            }
         }
-        match self.check(repository, &target).await {
-            LookupAnswer::Found(_) => Ok(()),
-            other => Err(failure_of(&other)),
-        }
+        records.keep_name(repository, &name.reference, record);
+        records
+            .withdrawal(repository, &image)
+            .map_or(Ok(()), |_| Err(None))
     }
 
-    /// The digest that the registry has named, and when. Concurrent and later renewals share one request.
+    /// The digest that the registry has named for `reference` after `since_ms`, and when. All holders share one request.
     async fn head(
         &self,
-        repository: &Repository,
+        name: &HeldName,
         reference: &Reference,
-    ) -> Result<(Option<Digest>, u64), RenewalFailure> {
+        since_ms: u64,
+    ) -> Result<(Option<Digest>, u64), Option<FailureCause>> {
+        let (shared, repository) = (&self.renewals.0, &name.repository);
+        let key = (repository.clone(), reference.clone());
+        if shared
+            .get(&key)
+            .await
+            .is_some_and(|it| it.at_ms < since_ms || name.is_due(it.at_ms, now_ms()))
+        {
+            shared.invalidate(&key).await;
+        }
         let request = async {
             // The second attempt would be a `GET`, which a public registry may count.
             let has_quota = self
@@ -385,33 +378,18 @@ impl Resolver {
                 if has_quota { 1 } else { 2 },
             );
             let (at_ms, head) = (now_ms(), self.registry.head(repository, reference, &budget));
-            let named = match timeout_at(budget.deadline(), Box::pin(head)).await {
-                Ok(Ok(digest)) => Ok(digest),
-                Ok(Err(LookupAnswer::Refused(_))) => {
-                    // The next seed may have missed the first report, and its record would never expire.
-                    let target = ResolveTarget::Manifest(reference.clone());
-                    self.nodes.replicate_to_next_seed(repository, &target);
-                    Err(RenewalFailure::Refused)
-                }
-                Ok(Err(other)) => return Err(failure_of(&other)),
-                Err(_) => return Err(RenewalFailure::Failed(FailureCause::TimedOut)),
-            };
-            Ok(HeadAnswer { named, at_ms })
+            let named = timeout_at(budget.deadline(), head.boxed())
+                .await
+                .unwrap_or(Err(FailureCause::TimedOut.into()));
+            Ok::<_, std::convert::Infallible>(HeadAnswer {
+                named: named.map_err(|it| it.failure()),
+                at_ms,
+            })
         };
-        let key = (repository.clone(), reference.clone());
-        let answer = self
-            .renewals
-            .0
+        let answer = shared
             .try_get_with(key, request)
             .await
-            .map_err(|failure| *failure)?;
+            .unwrap_or_else(|never| match *never {});
         Ok((answer.named?, answer.at_ms))
-    }
-}
-
-fn failure_of(answer: &LookupAnswer) -> RenewalFailure {
-    match answer {
-        LookupAnswer::Refused(_) => RenewalFailure::Refused,
-        other => RenewalFailure::Failed(other.failure().unwrap_or(FailureCause::Other)),
     }
 }

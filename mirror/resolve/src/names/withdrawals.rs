@@ -1,37 +1,48 @@
-//! Keeps what upstream has withdrawn from coming back as a stale answer.
+//! Keeps what upstream has withdrawn from coming back in an outage.
 //!
-//! A node records each "not found" and each refusal with its time. From then on it uses neither its own record nor an
-//! older answer of another node, until upstream serves the name again. With `keep_removed`, only the refusal of a whole
-//! repository has that effect.
+//! A node records each refusal that [`judge`](crate::judge) takes for a withdrawal, with its time. From then on it uses neither its
+//! own record nor an older one of another node, until upstream serves the name again. With `keep_removed`, only the refusal of a
+//! whole repository has that effect.
 //!
-//! The owners know for the cluster. A node that held the name has them look it up again, and an owner that cannot ask
-//! upstream reports the withdrawal in place of an answer.
-//!
-//! A newer digest for a tag outranks older records in the same way.
+//! The owners know for the cluster. A node that held the name has them look it up again, and they report the withdrawal to nodes
+//! that ask in an outage.
 
-use darner_mirror_upstream::RefusalGroup;
+use darner_mirror_upstream::{RefusalGroup, UpstreamRefusal};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{ResolveTarget, Withdrawal};
 use darner_service::clock::now_ms;
+use http::StatusCode;
 
 use super::answer::{RefusalKind, digest_of};
 use super::freshness;
 use super::records::Records;
-use super::refusals::RefusedName;
 
 impl Records {
-    pub(super) fn refused_name(
+    /// How far a refusal reaches. `was_served` says that this node had a record of the name.
+    ///
+    /// A 403 may be about one name: some registries send it for a tag that does not exist, such as that of a missing signature.
+    /// For a name that was served it may also mean that the repository has turned private. The repository is then withdrawn
+    /// until the registry sends any of its content again.
+    pub(super) fn refusal_kind(
         &self,
         repository: &Repository,
-        target: &ResolveTarget,
-    ) -> RefusedName {
-        let was_served = self.has_record(repository, target);
-        RefusedName {
-            was_served,
-            stands_for_repository: RefusalGroup::of(repository).is_some()
-                || self.store.withdrawn_at(repository, None).is_some()
-                || was_served && self.keeps_removed(repository),
+        refusal: &UpstreamRefusal,
+        was_served: bool,
+    ) -> RefusalKind {
+        if refusal.is_not_found() {
+            return RefusalKind::NotFound;
+        }
+        // With `keep_removed`, the withdrawal of one name has no effect.
+        let is_of_repository = refusal.status == StatusCode::UNAUTHORIZED
+            || was_served
+                && (refusal.status == StatusCode::FORBIDDEN || self.keeps_removed(repository))
+            || RefusalGroup::of(repository).is_some()
+            || self.store.withdrawn_at(repository, None).is_some();
+        if is_of_repository {
+            RefusalKind::Repository
+        } else {
+            RefusalKind::Target
         }
     }
 
@@ -44,13 +55,6 @@ impl Records {
         at_ms: u64,
     ) -> bool {
         let was_public = self.store.public_since(repository).is_some();
-        let is_public_registry = self
-            .upstream(repository)
-            .is_some_and(|upstream| upstream.is_public());
-        // Without a record there was no probe for an outage, so the refusal must not outrank the records of other nodes.
-        if kind != RefusalKind::NotFound && !was_public && is_public_registry {
-            return false;
-        }
         if was_public {
             tracing::debug!(source = %repository, ?target, ?kind, "the registry has refused a name of a public repository");
         }
@@ -144,37 +148,22 @@ impl Records {
         digest: &Digest,
         at_ms: u64,
     ) {
-        let (store, was_deleted) = (&self.store, self.is_deleted(repository, target));
-        store.reinstate(repository, None, at_ms);
-        store.reinstate(repository, Some(target), at_ms);
-        store.reinstate(repository, Some(&target.by_digest(*digest)), at_ms);
-        // A deleted tag has returned with another image. The deleted one must not stand in for that in an outage.
-        if let ResolveTarget::Manifest(Reference::Tag(tag)) = target
-            && was_deleted
-            && !self.is_deleted(repository, target)
-            && store
-                .tag(repository, tag)
-                .is_some_and(|it| it.digest != *digest)
-        {
-            self.forget_tag(repository, tag);
+        for name in [None, Some(target), Some(&target.by_digest(*digest))] {
+            self.store.reinstate(repository, name, at_ms);
         }
     }
 
-    /// Whether upstream has withdrawn `target`, or the content that it stands for. `checked_ms` is the time of an
-    /// answer about a tag that may be later than this node's withdrawal.
+    /// Whether upstream has withdrawn `target`, or the content that it stands for.
     pub(super) fn is_withdrawn(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         digest: &Digest,
-        checked_ms: Option<u64>,
     ) -> bool {
-        [target, &target.by_digest(*digest)]
+        let names = [target, &target.by_digest(*digest)];
+        names
             .into_iter()
-            .any(|target| {
-                let at_ms = self.withdrawn_at(repository, Some(target));
-                at_ms.is_some_and(|at_ms| checked_ms.is_none_or(|checked| checked <= at_ms))
-            })
+            .any(|it| self.withdrawn_at(repository, Some(it)).is_some())
     }
 
     /// What this node reports to a node that asks about `target` in an outage.
@@ -188,7 +177,6 @@ impl Records {
             Some(Withdrawal {
                 whole_repository: target.is_none(),
                 age_ms: now_ms().saturating_sub(store.withdrawn_at(repository, target)?),
-                moved_to: target.and_then(|it| self.moved_to(repository, it)),
             })
         };
         // The 404 for an unknown blob gets no probe. It may be a gateway's, or precede a push, so other nodes do not hear of it.
@@ -206,49 +194,9 @@ impl Records {
         let at_ms = now_ms().saturating_sub(withdrawal.age_ms);
         if withdrawal.whole_repository {
             self.withdraw_repository(repository, at_ms).await;
-        } else if let (Some(digest), ResolveTarget::Manifest(Reference::Tag(tag))) =
-            (withdrawal.moved_to, target)
-        {
-            self.record_move(repository, tag, digest, at_ms).await;
         } else {
             self.withdraw(repository, target, at_ms).await;
         }
-    }
-
-    /// Records that upstream named `digest` for the tag at `at_ms`, and did not send it. Other nodes hear of that as a withdrawal
-    /// which names the digest.
-    pub(super) async fn record_move(
-        &self,
-        repository: &Repository,
-        tag: &Tag,
-        digest: Digest,
-        at_ms: u64,
-    ) {
-        // Other nodes may ask while the withdrawal is made durable. Without the record, they would take it for a deletion.
-        self.keep_tag(repository, tag, digest, at_ms);
-        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
-        self.withdraw(repository, &target, at_ms).await;
-    }
-
-    /// The manifest that upstream has named for a tag, and has not sent. Such a record has a withdrawal of the same time, which
-    /// outranks the older records of other nodes.
-    pub(super) fn moved_to(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> Option<Digest> {
-        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
-            return None;
-        };
-        let withdrawn_ms = self.store.withdrawn_at(repository, Some(target))?;
-        let record = self.store.tag(repository, tag)?;
-        (record.checked_ms == withdrawn_ms).then_some(record.digest)
-    }
-
-    /// Whether the tag is withdrawn, and has not merely moved.
-    pub(super) fn is_deleted(&self, repository: &Repository, tag: &ResolveTarget) -> bool {
-        self.withdrawn_at(repository, Some(tag)).is_some()
-            && self.moved_to(repository, tag).is_none()
     }
 
     pub(super) fn keeps_removed(&self, repository: &Repository) -> bool {

@@ -4,6 +4,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::invalid::Invalid;
 use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::outage::knowledge::{RegistryKnowledge, RegistryQuestion};
 use darner_proto::peer::ResolveRequest;
 use darner_proto::wire;
@@ -13,6 +14,20 @@ use prost::Message as _;
 use super::{PeerError, PeerRequest, Peers, read_bounded};
 
 impl Peers {
+    pub async fn ask_for_claims(
+        &self,
+        host: &Host,
+        question: &ClaimQuestion,
+    ) -> Result<wire::Claims, PeerError> {
+        let request = PeerRequest {
+            body: wire::ClaimQuestion::from(question).encode_to_vec().into(),
+            ..PeerRequest::in_outage(Method::POST, "/claims".to_owned())
+        };
+        let bytes = read_bounded(self.send(host, request).await?).await?;
+        Ok(wire::Claims::decode(bytes)
+            .map_err(|error| Invalid::new("answer", error.to_string()))?)
+    }
+
     pub async fn ask_in_outage(
         &self,
         host: &Host,

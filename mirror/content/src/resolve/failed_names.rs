@@ -15,7 +15,10 @@ use darner_proto::peer::{FailureCause, ResolveTarget};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use crate::ResolveError;
+use super::call::ResolveCall;
+use super::describe::{Decision, Resolved};
+use super::view::ClientView;
+use crate::{CallerKind, ResolutionReason, ResolveError};
 
 /// A longer pull costs one more look-up in each such period.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
@@ -42,9 +45,61 @@ impl Default for FailedNames {
     }
 }
 
+impl ResolveCall<'_> {
+    /// The error of the pull that this request continues, unless the cluster may be able to serve it.
+    pub(super) async fn failed_name(&self) -> Option<ResolveError> {
+        let (service, name) = (&self.service.0, (self.repository, self.target));
+        let has_no_login = matches!(
+            self.facts.view,
+            ClientView::Anonymous | ClientView::WithoutLogin
+        );
+        (has_no_login && !self.facts.resolves_name).then_some(())?;
+        let error = service.failed_names.of(&self.upstream, name).await?;
+        let may_open = self.is_listed() && self.status().health.is_down();
+        let is_held = service
+            .resolver
+            .is_linked(self.repository, digest_of(self.target)?)
+            || matches!(error, ResolveError::Unavailable(_))
+                && service
+                    .resolver
+                    .held(self.repository, self.target)
+                    .await
+                    .is_some();
+        (!may_open && !is_held).then_some(error)
+    }
+
+    pub(super) async fn record_failed_name(&self, (resolved, reason): &Decision) {
+        let (service, name) = (self.service, (self.repository, self.target));
+        let is_anonymous = matches!(self.kind, CallerKind::Anonymous | CallerKind::PublicOnly);
+        let error = match resolved {
+            _ if !is_anonymous
+                || !self.upstream.clients_fall_back()
+                || *reason == ResolutionReason::ManifestFailed =>
+            {
+                return;
+            }
+            Resolved::Failed(ResolveError::Refused(refusal))
+                if refusal.status == StatusCode::UNAUTHORIZED =>
+            {
+                // Public images are challenged too.
+                if self.facts.view == ClientView::BeforeChallenge
+                    && !service.is_known_private(self.repository)
+                {
+                    return;
+                }
+                Some(&ResolveError::NotPublic)
+            }
+            Resolved::Failed(error) => Some(error),
+            _ => None,
+        };
+        let is_public = || service.0.resolver.is_public(self.repository);
+        service.0.failed_names.record(name, error, is_public).await;
+    }
+}
+
 impl FailedNames {
     /// Records the registry's answer, or its lack. `is_public` says whether the repository has any public content.
-    pub(crate) async fn record(
+    async fn record(
         &self,
         (repository, target): (&Repository, &ResolveTarget),
         error: Option<&ResolveError>,
@@ -84,7 +139,7 @@ impl FailedNames {
     }
 
     /// The failure of the pull that this request by digest continues.
-    pub(crate) async fn of(
+    async fn of(
         &self,
         upstream: &Upstream,
         (repository, target): (&Repository, &ResolveTarget),

@@ -1,0 +1,266 @@
+//! Passes the registry's response on. A success always stands, and [`judge_refusal`] says whether a refusal does.
+//!
+//! Content that upstream has removed is served only with `keep_removed`, and only if it was public when upstream last
+//! answered for it. Credentials that the client sends are checked upstream first.
+
+use darner_mirror_resolve::access::checker::GrantedContent;
+use darner_mirror_resolve::judge::{Judgement, RefusedSender, judge_refusal};
+use darner_mirror_resolve::names::{LookupAnswer, PublicContent, RefusalKind};
+use darner_mirror_upstream::UpstreamRefusal;
+use darner_proto::name::Reference;
+use darner_proto::oci::manifest_digest;
+use darner_proto::peer::{FailureCause, ResolveTarget};
+use futures_util::FutureExt as _;
+use http::StatusCode;
+
+use super::RegistryFailure;
+use super::call::ResolveCall;
+use super::describe::{Decision, Resolved};
+use super::request::{LookupPurpose, RegistryResponse};
+use super::view::ClientView;
+use crate::{ResolutionReason, ResolveError};
+
+impl ResolveCall<'_> {
+    pub(super) async fn pass_on(
+        &self,
+        response: RegistryResponse,
+    ) -> Result<Decision, RegistryFailure> {
+        match response {
+            RegistryResponse::Anonymous(error) => self.anonymous_answer(error).await,
+            RegistryResponse::Challenge(challenge, reason) => {
+                // Such a client may have no way to show that it has no login, and `assume_down` opens the image to it too.
+                if self.is_listed() && !self.facts.issues_tokens {
+                    self.judge(&challenge, true).boxed().await?;
+                }
+                Ok((Resolved::Failed(ResolveError::Refused(challenge)), reason))
+            }
+            RegistryResponse::Granted(granted) => Ok(self.granted(granted).boxed().await),
+            RegistryResponse::Undescribed => Ok((
+                Resolved::Failed(ResolveError::Undescribed),
+                ResolutionReason::Undescribed,
+            )),
+            RegistryResponse::Refused(refusal) => self.refused(refusal).boxed().await,
+            RegistryResponse::Unchecked(request, size) => Ok((
+                Resolved::Unchecked(request, size),
+                ResolutionReason::CheckPending,
+            )),
+        }
+    }
+
+    /// The look-up has judged a refusal as far as public records go.
+    async fn anonymous_answer(
+        &self,
+        in_place_of_refusal: Option<ResolveError>,
+    ) -> Result<Decision, RegistryFailure> {
+        let is_operator = self.facts.view == ClientView::Operator;
+        let (error, status) = match self.anonymous(LookupPurpose::BesideOwn).await {
+            LookupAnswer::Found(found) => {
+                self.forget_private_record(found);
+                return Ok((Resolved::Public(found.clone()), ResolutionReason::Public));
+            }
+            LookupAnswer::Unavailable(failure) => {
+                return Err(RegistryFailure::new(failure.clone(), true));
+            }
+            LookupAnswer::Removed(_) if is_operator && self.facts.resolves_name => {
+                (ResolveError::NotFound, StatusCode::NOT_FOUND)
+            }
+            LookupAnswer::Removed(last) => {
+                return Ok((
+                    Resolved::Removed(last.clone()),
+                    ResolutionReason::KeptAfterRemoval,
+                ));
+            }
+            LookupAnswer::Refused(refusal) => match (&refusal.response, refusal.kind) {
+                (Some(response), _)
+                    if !(is_operator && response.status == StatusCode::FORBIDDEN) =>
+                {
+                    (ResolveError::Refused(response.clone()), response.status)
+                }
+                (_, RefusalKind::NotFound) => (ResolveError::NotFound, StatusCode::NOT_FOUND),
+                _ => (
+                    in_place_of_refusal.unwrap_or(ResolveError::NotPublic),
+                    StatusCode::UNAUTHORIZED,
+                ),
+            },
+        };
+        if self.is_listed() || self.facts.has_private_record {
+            let refusal = match &error {
+                ResolveError::Refused(refusal) => refusal.clone(),
+                _ => UpstreamRefusal::of_status(status),
+            };
+            self.judge(&refusal, true).boxed().await?;
+        }
+        Ok((Resolved::Failed(error), ResolutionReason::AnonymousRefused))
+    }
+
+    /// Whether the content is public decides only how it is shared.
+    async fn granted(&self, mut granted: Box<GrantedContent>) -> Decision {
+        let (facts, digest) = (&self.facts, granted.known.digest);
+        // The registry has answered a runtime without credentials.
+        let is_public = facts.view == ClientView::BeforeChallenge;
+        let may_be_public = facts.has_public_record
+            || !facts.has_account()
+            || !(facts.is_known_private || granted.was_linked);
+        if !(self.shared.initialized() || facts.resolves_name && may_be_public) {
+            return (Resolved::Private(granted), ResolutionReason::GrantedPrivate);
+        }
+        let (resolver, answer) = (
+            &self.service.0.resolver,
+            self.anonymous(LookupPurpose::BesideOwn).await,
+        );
+        let public = match answer {
+            LookupAnswer::Found(found) if is_public || is_same_image(found, &granted) => {
+                Some(found.clone())
+            }
+            // The look-up may have met a rate limit that the client's request has not.
+            LookupAnswer::Unavailable(_) => {
+                resolver
+                    .held(self.repository, &self.target.by_digest(digest))
+                    .await
+            }
+            _ => None,
+        };
+        if let (true, Some(_), ResolveTarget::Manifest(Reference::Tag(tag))) =
+            (is_public, answer.failure(), self.target)
+        {
+            resolver.keep_named(self.repository, tag, digest, self.began_ms);
+        }
+        let error = match (public, answer) {
+            (Some(found), _) => {
+                self.outdate_private_record(&found).await;
+                let reason = if is_public {
+                    ResolutionReason::Public
+                } else {
+                    ResolutionReason::GrantedPublic
+                };
+                return (
+                    Resolved::Public(PublicContent {
+                        stale: false,
+                        ..found
+                    }),
+                    reason,
+                );
+            }
+            (None, _) if !is_public => {
+                granted.hides_public =
+                    matches!(answer, LookupAnswer::Found(_)) && !facts.is_same_for_all;
+                return (Resolved::Private(granted), ResolutionReason::GrantedPrivate);
+            }
+            (None, LookupAnswer::Unavailable(failure)) => {
+                ResolveError::Unavailable(failure.clone())
+            }
+            (None, _) => ResolveError::NotPublic,
+        };
+        (
+            Resolved::Failed(error),
+            ResolutionReason::NotHeld(answer.failure().and_then(FailureCause::outage)),
+        )
+    }
+
+    async fn refused(&self, refusal: UpstreamRefusal) -> Result<Decision, RegistryFailure> {
+        let (resolver, facts, sent) = (&self.service.0.resolver, &self.facts, self.sent.get());
+        let request = sent.cloned().unwrap_or_else(|| self.access_request(None));
+        // A runtime without credentials meets a demand for a password at each pull.
+        let is_challenge =
+            facts.view == ClientView::BeforeChallenge && refusal.status == StatusCode::UNAUTHORIZED;
+        // The probe's delay must not show which digests this node knows, so all count as held.
+        let is_held = self.is_listed()
+            || !is_challenge
+                && (!self.is_tag()
+                    || facts.has_private_record
+                    || resolver.may_be_held(self.repository, self.target).await);
+        let judgement = self.judge(&refusal, is_held).await;
+        // Under `assume_down` the registry may work, and then means its refusal.
+        if let Some(checker) = self
+            .checker()
+            .filter(|_| judgement.is_ok() || self.service.is_assumed_down(&self.upstream))
+        {
+            checker.revoke(
+                &request,
+                if sent.is_some() {
+                    refusal.status
+                } else {
+                    StatusCode::UNAUTHORIZED
+                },
+            );
+        }
+        let withdraws = judgement? == Judgement::Withdraw && sent.is_some();
+        if let Some(checker) = self.checker().filter(|_| withdraws && facts.has_account()) {
+            checker.withdraw(&request, &refusal, self.began_ms).await;
+        }
+        // The refusal may be for anonymous clients too. The look-up then withdraws the public record.
+        let may_be_kept = refusal.is_not_found() && !self.upstream.keep_removed().is_zero();
+        if self.shared.initialized() || facts.has_public_record || may_be_kept {
+            match self.anonymous(LookupPurpose::Recheck).await {
+                LookupAnswer::Removed(_) if may_be_kept => {
+                    return self.anonymous_answer(None).await;
+                }
+                // The operator's account may have expired.
+                LookupAnswer::Found(_) if facts.view == ClientView::Operator => {
+                    return self.anonymous_answer(None).await;
+                }
+                _ if withdraws && !facts.has_account() => {
+                    resolver
+                        .withdraw_unless_sent(self.repository, self.target, self.began_at)
+                        .await
+                }
+                _ => {}
+            }
+        }
+        let reason = if sent.is_some() {
+            ResolutionReason::OwnRequestRefused
+        } else {
+            ResolutionReason::LoginRefused
+        };
+        Ok((Resolved::Failed(ResolveError::Refused(refusal)), reason))
+    }
+
+    async fn judge(
+        &self,
+        refusal: &UpstreamRefusal,
+        is_held: bool,
+    ) -> Result<Judgement, RegistryFailure> {
+        match judge_refusal(&self.upstream, refusal, RefusedSender::Client, is_held).await {
+            Judgement::Failure(cause) => Err(RegistryFailure {
+                refusal: (!refusal.is_not_found()).then(|| refusal.clone()),
+                ..RegistryFailure::new(
+                    cause,
+                    self.sent.get().is_some() || !self.facts.has_account(),
+                )
+            }),
+            judgement => Ok(judgement),
+        }
+    }
+
+    async fn anonymous(&self, purpose: LookupPurpose) -> &LookupAnswer {
+        &self
+            .look_up(purpose, self.deadline_after_response())
+            .await
+            .answer
+    }
+
+    fn forget_private_record(&self, public: &PublicContent) {
+        if let Some(checker) = self.checker() {
+            checker.tag_is_public(&self.upstream, self.repository, self.target, public.digest);
+        }
+    }
+
+    /// The account is shown the public image, so an outage must not bring back the private one that it had under the tag.
+    async fn outdate_private_record(&self, public: &PublicContent) {
+        self.forget_private_record(public);
+        if let Some(checker) = self.checker()
+            && let Some(old) = checker.tagged(self.repository, self.target)
+            && self.earlier_grant().is_some()
+        {
+            checker
+                .outdate_tag(&self.upstream, (self.repository, self.target), old)
+                .boxed()
+                .await;
+        }
+    }
+}
+
+fn is_same_image(found: &PublicContent, granted: &GrantedContent) -> bool {
+    let signed = manifest_digest(found.digest, &found.media_type, &found.content);
+    [found.digest, signed].contains(&granted.known.digest)
+}

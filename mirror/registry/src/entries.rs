@@ -1,0 +1,285 @@
+//! A runtime's settings list the mirror twice, so that the runtime tries the registry itself before it gets a held tag.
+//!
+//! The mirror may lack a route, a proxy or a login that the runtime has. So where the first entry would serve a held tag, it sends
+//! the runtime to the registry. If that fails too, the runtime comes to the last entry, which reuses the first one's failure. A
+//! runtime also comes there after a 401 or 404, so otherwise the last entry asks the registry like the first.
+//!
+//! containerd before 2.3 waits for ever at a registry that hangs. After a hang, the first entry therefore serves the held tag.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, Response, StatusCode, header};
+use darner_mirror_content::{Descriptor, RegistryFailure, ResolutionReason};
+use darner_mirror_frontend::respond::{Reply, insert};
+use darner_proto::digest::Digest;
+use darner_proto::name::{DOCKER_HUB, Reference, Repository, Tag};
+use darner_proto::peer::ResolveTarget;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::RegistryFront;
+use crate::call::RegistryCall;
+use crate::refusal::{OciErrorCode, RegistryRefusal};
+use crate::request::RequestedObject;
+
+/// The runtime's own try takes 30 seconds at most, unless its settings have further hosts.
+const OWN_TRY: Duration = Duration::from_secs(60);
+/// A runtime repeats a request, or goes on to the next entry, within this time.
+const NEXT_REQUEST: Duration = Duration::from_secs(2);
+/// Further failures are not reused.
+const MAX_FAILURES: usize = 4096;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MirrorEntry {
+    /// A first entry that redirects to containerd's default address for the registry.
+    Redirecting,
+    /// A first entry that responds with 503. The registry's own hosts follow it in the runtime's settings.
+    First,
+    /// The last or the only entry.
+    Last,
+    /// The only entry of a runtime that has a login which it shows no mirror. The registry may show that login other images, so the
+    /// runtime resolves tags itself.
+    WithoutTags,
+}
+
+impl MirrorEntry {
+    /// What comes before `/v2`.
+    pub(crate) const PATHS: [(&str, Self); 3] = [
+        ("/redirect", Self::Redirecting),
+        ("/first", Self::First),
+        ("/digests", Self::WithoutTags),
+    ];
+
+    fn is_first(self) -> bool {
+        matches!(self, Self::Redirecting | Self::First)
+    }
+}
+
+/// The requests that have just failed at a first entry.
+#[derive(Debug, Default)]
+pub(crate) struct FirstTries(Mutex<HashMap<Digest, (Instant, FailedTry)>>);
+
+#[derive(Debug, Clone)]
+enum FailedTry {
+    Refused(RegistryRefusal),
+    SentToRegistry(SentTag),
+}
+
+#[derive(Debug, Clone)]
+struct SentTag {
+    repository: Repository,
+    tag: Tag,
+    is_private: bool,
+    failure: RegistryFailure,
+}
+
+impl FirstTries {
+    fn insert(&self, call: &RegistryCall<'_>, failed: FailedTry) {
+        let mut tries = self.0.lock();
+        tries.retain(|_, (at, failed)| match failed {
+            FailedTry::Refused(_) => at.elapsed() < NEXT_REQUEST,
+            FailedTry::SentToRegistry(_) => at.elapsed() < OWN_TRY,
+        });
+        if tries.len() < MAX_FAILURES {
+            tries
+                .entry(key_of(call))
+                .or_insert((Instant::now(), failed));
+        }
+    }
+
+    fn get(&self, call: &RegistryCall<'_>) -> Option<(Instant, FailedTry)> {
+        let tries = self.0.lock();
+        (!tries.is_empty()).then(|| tries.get(&key_of(call)).cloned())?
+    }
+
+    fn remove(&self, call: &RegistryCall<'_>) {
+        self.0.lock().remove(&key_of(call));
+    }
+}
+
+/// The same for the same request of the same program with the same credential, at any entry.
+fn key_of(call: &RegistryCall<'_>) -> Digest {
+    let (request, sent) = (call.request, call.headers.get(header::AUTHORIZATION));
+    let name = format!(
+        "{} {} {} {}\n",
+        call.method,
+        request.repository,
+        request.object,
+        call.agent()
+    );
+    let account = call.sent.login().map(|it| it.fingerprint().0);
+    let credential = account
+        .as_ref()
+        .map_or(sent.map_or(&[][..], HeaderValue::as_bytes), |it| it);
+    Digest::sha256(&[name.as_bytes(), credential].concat())
+}
+
+impl RegistryFront {
+    pub(crate) async fn serve_at_entry(
+        &self,
+        call: &RegistryCall<'_>,
+    ) -> Result<Reply, RegistryRefusal> {
+        let repository = &call.request.repository;
+        match &call.request.object {
+            RequestedObject::Manifest(tag @ Reference::Tag(_))
+                if call.entry == MirrorEntry::WithoutTags
+                    && !self
+                        .content
+                        .decides_tag_alone(repository, &ResolveTarget::Manifest(tag.clone())) =>
+            {
+                return Err(RegistryRefusal::no_manifest(
+                    "the runtime resolves this registry's tags itself, with its own login",
+                ));
+            }
+            RequestedObject::Manifest(Reference::Digest(digest)) if !call.is_head() => {
+                self.notice_moved_tags(repository, *digest)
+            }
+            _ => {}
+        }
+        if let Some((at, FailedTry::Refused(refusal))) = self.first_tries.get(call) {
+            self.first_tries.remove(call);
+            if call.entry == MirrorEntry::Last && at.elapsed() < NEXT_REQUEST {
+                return Err(refusal);
+            }
+        }
+        let reply = if self.stays(call) {
+            Box::pin(self.serve_staying(call)).await
+        } else {
+            Box::pin(self.serve_content(call)).await
+        };
+        if let Err(
+            refusal @ RegistryRefusal {
+                is_outage: true, ..
+            },
+        ) = &reply
+            && call.entry.is_first()
+        {
+            self.first_tries
+                .insert(call, FailedTry::Refused(refusal.clone()));
+        }
+        reply
+    }
+
+    /// The failure after which the runtime was sent to the registry with this request, unless the registry has answered this node
+    /// since. The first entry reuses it too, since containerd repeats its request there after the registry's 401 or 429.
+    pub(crate) fn take_first_failure(&self, call: &RegistryCall<'_>) -> Option<RegistryFailure> {
+        let (at, FailedTry::SentToRegistry(sent)) = self.first_tries.get(call)? else {
+            return None;
+        };
+        let served_at = self
+            .upstreams
+            .get(&sent.repository.registry)?
+            .status(None)
+            .served_at;
+        let is_first = call.entry.is_first();
+        let stands =
+            served_at < Some(at) && at.elapsed() < if is_first { NEXT_REQUEST } else { OWN_TRY };
+        if !(is_first && stands) {
+            self.first_tries.remove(call);
+        }
+        stands.then_some(sent.failure)
+    }
+
+    /// The reply in place of `content`, if that is a held tag and the runtime is to try the registry first.
+    pub(crate) fn send_to_registry(
+        &self,
+        call: &RegistryCall<'_>,
+        content: &Descriptor,
+    ) -> Option<Result<Reply, RegistryRefusal>> {
+        let failure = content
+            .failure
+            .clone()
+            .filter(|it| call.entry.is_first() && !it.is_hang())?;
+        let (repository, RequestedObject::Manifest(Reference::Tag(tag))) =
+            (&call.request.repository, &call.request.object)
+        else {
+            return None;
+        };
+        call.pull
+            .inspect(|pull| pull.explain(ResolutionReason::SentToRegistry));
+        let message = format!(
+            "{}, so the runtime tries the registry itself",
+            failure.cause()
+        );
+        let sent = SentTag {
+            repository: repository.clone(),
+            tag: tag.clone(),
+            is_private: content.is_private(),
+            failure,
+        };
+        self.first_tries
+            .insert(call, FailedTry::SentToRegistry(sent));
+        if call.entry == MirrorEntry::First {
+            return Some(Err(RegistryRefusal::unavailable(
+                OciErrorCode::ManifestUnknown,
+                message,
+            )));
+        }
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+        let location = format!(
+            "{}/v2/{}/manifests/{tag}",
+            default_address(repository.registry.as_str()),
+            repository.name
+        );
+        insert(response.headers_mut(), header::LOCATION, location);
+        Some(Ok(response.into()))
+    }
+
+    /// A runtime that was sent to the registry for a tag comes back for the digest that it has got there.
+    fn notice_moved_tags(&self, repository: &Repository, digest: Digest) {
+        self.first_tries
+            .0
+            .lock()
+            .retain(|_, (at, failed)| match failed {
+                FailedTry::SentToRegistry(sent)
+                    if sent.repository == *repository && at.elapsed() < OWN_TRY =>
+                {
+                    let has_moved = !self.content.knows_manifest(repository, digest);
+                    if has_moved {
+                        self.content
+                            .record_moved_tag(repository, &sent.tag, sent.is_private);
+                    }
+                    !has_moved
+                }
+                _ => true,
+            });
+    }
+}
+
+/// Where containerd pulls from without any settings. A `url` or a cache would get the pod's credentials.
+fn default_address(registry: &str) -> String {
+    let is_plain = Authority::try_from(registry).is_ok_and(|it| {
+        let address = it.host().trim_matches(['[', ']']).parse();
+        let is_loopback =
+            it.host() == "localhost" || address.is_ok_and(|it: IpAddr| it.is_loopback());
+        is_loopback && it.port_u16().is_some_and(|port| port != 443)
+    });
+    match registry {
+        DOCKER_HUB => "https://registry-1.docker.io".to_owned(),
+        _ if is_plain => format!("http://{registry}"),
+        _ => format!("https://{registry}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirect_leads_where_containerd_would_go_by_itself() {
+        for (registry, address) in [
+            ("docker.io", "https://registry-1.docker.io"),
+            ("harbor.example:8443", "https://harbor.example:8443"),
+            ("localhost", "https://localhost"),
+            ("localhost:5000", "http://localhost:5000"),
+            ("[::1]:5000", "http://[::1]:5000"),
+        ] {
+            assert_eq!(default_address(registry), address);
+        }
+    }
+}
