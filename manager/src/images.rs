@@ -63,7 +63,10 @@ impl ImageCatalogHandle {
                 _ = ticks.tick() => {
                     // The images of a node that has moved to another manager would go stale.
                     let present = &members.keys() - &members.with_state(|it| it.nodes_elsewhere());
-                    self.catalog.lock().retain_members(|key| present.contains(key));
+                    let absent = members.with_state(|it| Vec::from_iter(it.absent_nodes().map(|it| MemberKey::of(&it.0.host))));
+                    let mut catalog = self.catalog.lock();
+                    catalog.set_absent(absent);
+                    catalog.retain_members(|key| present.contains(key));
                 }
                 () = shutdown.draining() => return,
             }

@@ -145,9 +145,9 @@ pub struct HoldingsReport {
     pub runtime: Option<RuntimeImages>,
     /// The same.
     pub outage: Option<Arc<OutageReport>>,
-    /// In place of `runtime`, for a manager that takes changes.
+    /// In place of `runtime`, which only nodes of 0.6.0 send.
     pub runtime_changes: Option<RuntimeChanges>,
-    /// In place of `outage`, for such a manager.
+    /// In place of `outage`, likewise.
     pub outage_changes: Option<OutageReportChanges>,
 }
 
@@ -158,7 +158,7 @@ pub struct HoldingsReply {
     pub needs_full_report: bool,
     /// Images whose contents the manager needs.
     pub unknown: Vec<Digest>,
-    /// False for managers up to 0.5.0, which take only whole lists.
+    /// Without it, nodes of 0.6.0 go on sending whole lists.
     pub takes_changes: bool,
 }
 

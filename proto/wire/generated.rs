@@ -2931,10 +2931,10 @@ pub struct HoldingsReport {
     /// Replaces the earlier list; missing if that has not changed.
     #[prost(message, optional, tag = "9")]
     pub runtime: ::core::option::Option<RuntimeImages>,
-    /// The same. Nodes up to 0.4.0 send none.
+    /// The same. Nodes of 0.6.0 send these two in their first report.
     #[prost(message, optional, tag = "10")]
     pub outage: ::core::option::Option<OutageReport>,
-    /// These two go only to a manager that has replied with `takes_changes`, in place of the two before.
+    /// In place of the two before.
     #[prost(message, optional, tag = "11")]
     pub runtime_changes: ::core::option::Option<RuntimeChanges>,
     #[prost(message, optional, tag = "12")]
@@ -2979,7 +2979,7 @@ pub struct HoldingsReply {
     /// Digests of manifests whose contents the manager needs.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub unknown: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// False for managers up to 0.5.0.
+    /// Always true. Nodes of 0.6.0 send whole lists without it.
     #[prost(bool, tag = "3")]
     pub takes_changes: bool,
 }
@@ -3055,11 +3055,14 @@ pub struct OutageReport {
     pub unnamed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bool, tag = "4")]
     pub truncated: bool,
-    /// The node takes public tags from mirrors while their registry is down, if the seeds have no record.
     #[prost(bool, tag = "5")]
     pub takes_tags_from_mirrors: bool,
     #[prost(bool, tag = "6")]
     pub gossip: bool,
+    #[prost(bool, tag = "7")]
+    pub answers_claims: bool,
+    #[prost(string, repeated, tag = "8")]
+    pub assume_down: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepositoryStanding {
@@ -3100,6 +3103,10 @@ pub struct TagStanding {
     pub blocked: bool,
     #[prost(bool, tag = "6")]
     pub hides_public: bool,
+    #[prost(bool, tag = "7")]
+    pub vouches: bool,
+    #[prost(uint64, tag = "8")]
+    pub renewed_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WithdrawnName {
@@ -3115,8 +3122,6 @@ pub struct ImageStanding {
     pub digest: ::prost::bytes::Bytes,
     #[prost(bool, tag = "2")]
     pub open: bool,
-    #[prost(bool, tag = "3")]
-    pub linked: bool,
     #[prost(bool, tag = "4")]
     pub blocked: bool,
     #[prost(bool, tag = "5")]
@@ -3137,6 +3142,8 @@ pub struct PlatformStanding {
     pub held: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "4")]
     pub open: ::prost::bytes::Bytes,
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -1,5 +1,6 @@
 //! `darner images --outage`: which images would still pull in a registry outage.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use darner_api::outage::{OutageForecast, OutageQuery, OutageVerdict};
@@ -43,6 +44,15 @@ pub(super) async fn forecast(
 
 fn lines(forecast: &OutageForecast) -> Vec<String> {
     let mut lines = vec![forecast.summary.clone()];
+    let mut by_platforms = BTreeMap::<_, Vec<_>>::new();
+    for image in forecast.items.iter().filter(|it| !it.platforms.is_empty()) {
+        let images = by_platforms.entry(&image.platforms).or_default();
+        images.push(&image.image);
+    }
+    for (platforms, images) in by_platforms {
+        let (platforms, images) = (platforms.join(", "), some_names(images));
+        lines.push(format!("yes      on {platforms}: {images}"));
+    }
     for image in forecast
         .items
         .iter()

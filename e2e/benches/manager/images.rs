@@ -87,7 +87,7 @@ fn image_name(number: usize) -> String {
 /// As a mirror's scan of its store, which lists the newest images in full.
 fn snapshot(count: usize) -> Result<HoldingsSnapshot> {
     let (mut snapshot, mut outage) = (HoldingsSnapshot::default(), OutageReport::default());
-    outage.takes_tags_from_mirrors = true;
+    (outage.takes_tags_from_mirrors, outage.answers_claims) = (true, true);
     for number in 0..count {
         let name: ImageName = image_name(number).parse()?;
         let (tag, digest) = (
@@ -105,19 +105,21 @@ fn snapshot(count: usize) -> Result<HoldingsSnapshot> {
             tag: tag.parse()?,
             digest,
             confirmed_ms: 1,
+            renewed_ms: 0,
             until_ms: u64::MAX,
+            vouches: true,
             is_blocked: false,
             hides_public: false,
         });
         standing.images.push(ImageStanding {
             digest,
             is_open: true,
-            is_linked: false,
             is_blocked: false,
             is_in_use: true,
             is_preloaded: false,
             platforms: vec![PlatformStanding {
                 digest,
+                name: "linux/amd64".to_owned(),
                 blobs: BLOBS,
                 held: HeldBlobMask::default(),
                 open: HeldBlobMask::default(),

@@ -206,6 +206,7 @@ impl AgingNodes {
                     id: member.to_string().parse()?,
                 },
                 cluster: String::new(),
+                is_up: true,
                 has_scheduler: true,
                 report: Some(Arc::new(report)),
             })

@@ -45,7 +45,7 @@ pub enum OutageVerdict {
     Unknown,
     /// It would fail.
     No,
-    /// It would succeed, on a node with a platform that the cluster has.
+    /// It would succeed, on the image's `platforms`.
     Yes,
 }
 
@@ -71,6 +71,9 @@ pub struct ImageForecast {
     pub remedy: Option<String>,
     /// The nodes that would give out its scarcest layer; 0 unless the verdict is `yes`.
     pub holders: usize,
+    /// The platforms on which it would pull, such as `linux/amd64`; empty unless the verdict is `yes`.
+    #[serde(default)]
+    pub platforms: Vec<String>,
 }
 
 /// Why an image would not pull, or may not.
@@ -80,7 +83,7 @@ pub struct ImageForecast {
 pub enum OutageCause {
     /// It is private, and `open_in_outage` does not list it.
     NotListed,
-    /// Only some mirrors list it.
+    /// Only some mirrors list it, or their other settings for outages differ.
     PartlyListed,
     /// A part of it is known only from a repository that is not listed.
     PartNotListed,
@@ -92,7 +95,7 @@ pub enum OutageCause {
     Unconfirmed,
     /// No node knows its name.
     Unnamed,
-    /// The name differs between the nodes' runtimes.
+    /// The nodes know different images under the tag.
     Disputed,
     /// The registry has deleted or refused it.
     Withdrawn,
@@ -102,8 +105,12 @@ pub enum OutageCause {
     NodesSilent,
     /// The cluster has neither a scheduler nor gossip.
     NoScheduler,
-    /// No seed knows the tag, and mirrors are trusted only if the seeds decline the registry.
+    /// No seed knows the tag. Only managers up to 0.6.0 report it.
     SeedsMayDecline,
+    /// Only one mirror knows the tag, and `open_in_outage` does not list it.
+    Unvouched,
+    /// It depends on a node that is down or away.
+    HolderDown,
 }
 
 /// A risk beside the verdicts.

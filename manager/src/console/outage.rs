@@ -67,7 +67,7 @@ async fn page(
     let mut images = forecast.items.clone();
     images.sort_by_key(|it| it.verdict == OutageVerdict::Yes);
     let images = listing.page(SORTS, images)?;
-    let columns = ["Image", "Would pull", "Why not", "To do"].map(ConsoleColumn::Text);
+    let columns = ["Image", "Would pull", "Platforms", "Why not", "To do"].map(ConsoleColumn::Text);
     Ok(ConsolePage {
         title: "Registry outage".to_owned(),
         filters: listing.filters(FILTERS),
@@ -100,10 +100,11 @@ fn tone(verdict: OutageVerdict) -> BadgeTone {
     }
 }
 
-fn row(image: &ImageForecast) -> [Markup; 4] {
+fn row(image: &ImageForecast) -> [Markup; 5] {
     [
         html! { (image.image) @if image.private { " (private)" } },
         badge(tone(image.verdict), image.verdict.as_str()),
+        html! { @if image.platforms.is_empty() { "–" } @else { (image.platforms.join(", ")) } },
         html! { (image.why.as_deref().unwrap_or("–")) },
         html! { (image.remedy.as_deref().unwrap_or("–")) },
     ]

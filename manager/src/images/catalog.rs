@@ -40,6 +40,8 @@ pub struct Catalog {
     tags: HashMap<(Repository, Tag), CatalogTagTarget>,
     pub(super) node_ids: BTreeMap<MemberKey, NodeId>,
     pub(super) nodes: HashMap<NodeId, CatalogNode>,
+    /// The last reports for the forecast of the nodes that are away or down.
+    absent: BTreeMap<MemberKey, Arc<OutageReport>>,
     last_image: ImageId,
     last_node: NodeId,
 }
@@ -145,9 +147,24 @@ impl Catalog {
         Some(&self.nodes.get(self.node_ids.get(key)?)?.runtime)
     }
 
-    /// `None` for a node that has not reported yet, or has version 0.4.0 or earlier.
+    /// `None` for a node that has not reported yet.
     pub fn outage_report(&self, key: &MemberKey) -> Option<Arc<OutageReport>> {
         self.nodes.get(self.node_ids.get(key)?)?.outage.whole()
+    }
+
+    /// `None` if the node has gone before this manager has started.
+    pub fn outage_report_of_absent(&self, key: &MemberKey) -> Option<Arc<OutageReport>> {
+        self.absent.get(key).cloned()
+    }
+
+    /// Keeps the last reports for the forecast of these nodes, and of no others.
+    pub fn set_absent(&mut self, keys: impl IntoIterator<Item = MemberKey>) {
+        let with_report = |key| {
+            let report = self.outage_report(&key);
+            let report = report.or_else(|| self.outage_report_of_absent(&key))?;
+            Some((key, report))
+        };
+        self.absent = keys.into_iter().filter_map(with_report).collect();
     }
 
     pub(super) fn has_runtime_images(&self) -> bool {

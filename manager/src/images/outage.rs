@@ -1,22 +1,25 @@
 //! Predicts which images would still pull on a new node, without credentials, if their registries responded with 503 now. Pure.
 //!
 //! Each node [reports](darner_proto::outage::report) what it would give out, by the rules that decide its pulls. [`cluster`] groups
-//! the reports, [`repository`] combines them as a new node would, and [`texts`] explains the result. Where a node that would have
-//! a say is silent, the verdict is "unknown".
+//! the reports, [`repository`] combines them as a new node would, and [`obstacle`] explains a failure. Any node can withhold a
+//! tag, so the verdict is "unknown" while one is up and has not reported.
 //!
-//! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have all of it. Other remains of old images are of no interest.
+//! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have all of it.
 
 mod cluster;
+mod image;
+mod obstacle;
 pub(super) mod received;
 mod repository;
 #[cfg(test)]
 mod tests;
-mod texts;
+mod warnings;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use darner_api::outage::{ImageForecast, OutageCause, OutageForecast, OutageVerdict};
+use darner_api::outage::{ImageForecast, OutageForecast, OutageVerdict};
+use darner_api::pulls::views::count_text;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
@@ -26,12 +29,19 @@ use darner_proto::outage::scope::is_listed;
 use super::Visibility;
 use crate::membership::MemberKey;
 use cluster::ClusterReports;
+use image::ImageCover;
+use obstacle::Obstacle;
 
-/// A mirror or a seed that is up.
+const ASSUMPTION: &str =
+    "the registries are down as a whole, and a new node pulls without credentials";
+
+/// A mirror or a seed.
 #[derive(Debug, Clone)]
 pub struct ForecastNode {
     pub key: MemberKey,
     pub cluster: String,
+    /// A node that is down gives out nothing, but its last report keeps its images in the list.
+    pub is_up: bool,
     pub has_scheduler: bool,
     pub report: Option<Arc<OutageReport>>,
 }
@@ -39,7 +49,7 @@ pub struct ForecastNode {
 #[derive(Debug, Clone)]
 pub struct ForecastQuestion {
     pub nodes: Vec<ForecastNode>,
-    /// Those that runtimes have lately pulled past their mirrors.
+    /// The images that runtimes have lately pulled past their mirrors.
     pub bypassed: Vec<BypassedImage>,
     pub name: Option<String>,
     pub visibility: Visibility,
@@ -53,149 +63,60 @@ pub struct BypassedImage {
     pub is_private: bool,
 }
 
-/// Tells apart the reasons that share an [`OutageCause`], since released commands cannot parse a new one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CauseDetail {
-    Bypassed,
-    NeverAnswered,
-    UnknownToSeeds,
-    Expired,
-    /// No registry has sent or refused the image, which is therefore not known to be private.
-    Unasked,
-    /// The same, and every node has it from its machine image, as a new one would.
-    Preloaded,
-}
-
 /// The result for one name in one cluster.
 #[derive(Debug, Clone)]
 struct NameForecast<'a> {
-    /// `None` for an image without a known name.
-    name: Option<(&'a Repository, Reference)>,
-    /// `None` for an image that has bypassed the mirrors.
+    /// The name, or only the digest if no node knows a name.
+    text: String,
+    repository: Option<&'a Repository>,
     digest: Option<Digest>,
     is_private: bool,
     is_in_use: bool,
-    /// It was public, and the registry no longer has it.
+    /// The image was public, and the registry no longer has it.
     is_deleted: bool,
-    /// Whether its cluster has seeds.
     has_seeds: bool,
-    /// The number of nodes that would give out its scarcest layer.
-    outcome: Result<usize, OutageCause>,
-    detail: Option<CauseDetail>,
-}
-
-impl NameForecast<'_> {
-    fn text(&self) -> String {
-        match &self.name {
-            Some((repository, reference)) => {
-                ImageName::new((*repository).clone(), reference.clone()).to_string()
-            }
-            None => self.digest_text(),
-        }
-    }
-
-    fn digest_text(&self) -> String {
-        self.digest.map(|it| it.to_string()).unwrap_or_default()
-    }
-
-    /// The lower, the worse.
-    fn rank(&self) -> (u8, usize) {
-        match self.outcome {
-            _ if self.detail == Some(CauseDetail::Preloaded) => (3, 0),
-            Err(cause) => (u8::from(cause.verdict() == OutageVerdict::Unknown), 0),
-            Ok(holders) => (2, holders),
-        }
-    }
+    outcome: Result<ImageCover, Obstacle>,
 }
 
 pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
-    let mut clusters = BTreeMap::<&str, Vec<_>>::new();
-    for node in &question.nodes {
-        clusters.entry(&node.cluster).or_default().push(node);
-    }
-    // Clusters share nothing, so a name gets the worst verdict among those that have it.
-    let mut names = BTreeMap::<String, NameForecast<'_>>::new();
-    for found in clusters
-        .into_values()
-        .flat_map(|nodes| ClusterReports::new(nodes).forecast(question.now_ms))
-    {
-        let known = names.entry(found.text()).or_insert_with(|| found.clone());
-        if found.rank() < known.rank() {
-            *known = found;
-        }
-    }
-    let held: HashSet<_> = names.values().filter_map(|it| it.digest).collect();
-    for BypassedImage { name, is_private } in &question.bypassed {
-        if !matches!(name.reference, Reference::Digest(digest) if held.contains(&digest)) {
-            names
-                .entry(name.to_string())
-                .or_insert_with(|| NameForecast {
-                    name: Some((&name.repository, name.reference.clone())),
-                    digest: None,
-                    is_private: *is_private,
-                    is_in_use: true,
-                    is_deleted: false,
-                    has_seeds: false,
-                    outcome: Err(OutageCause::LayersMissing),
-                    detail: Some(CauseDetail::Bypassed),
-                });
-        }
-    }
-    let is_hidden =
-        |found: &NameForecast<'_>| found.is_private && question.visibility == Visibility::Public;
-    names.retain(|text, found| {
-        !is_hidden(found)
-            && question
-                .name
-                .as_deref()
-                .is_none_or(|wanted| is_named(text, found, wanted))
+    let wanted = question.name.as_deref();
+    let mut names = forecast_names(question);
+    names.retain(|it| {
+        (!it.is_private || question.visibility == Visibility::All)
+            && wanted.is_none_or(|wanted| it.is_named(wanted))
     });
-
-    let preloaded = names.extract_if(.., |_, it| it.detail == Some(CauseDetail::Preloaded));
-    let preloaded = Vec::from_iter(preloaded.map(|it| it.0));
-
-    let is_silent = |node: &&ForecastNode| node.report.as_ref().is_none_or(|it| it.is_truncated);
-    let silent = Vec::from_iter(
-        question
-            .nodes
-            .iter()
-            .filter(is_silent)
-            .map(|node| node.key.id.as_str()),
-    );
-    let registries: HashSet<_> = names
-        .values()
-        .filter_map(|it| Some(&it.name.as_ref()?.0.registry))
-        .collect();
-    let own_image = question
-        .mirror_image
-        .as_ref()
-        .filter(|it| question.name.is_none() || registries.contains(&it.repository.registry));
-    let warnings = texts::warnings(&names, &silent, own_image, question.visibility);
-
-    let items = Vec::from_iter(names.into_iter().map(|(text, found)| item(text, &found)));
-    let count = |verdict| items.iter().filter(|it| it.verdict == verdict).count();
-    let (pullable, failing) = (count(OutageVerdict::Yes), count(OutageVerdict::No));
+    let unreported = question.nodes.iter().filter(|it| !it.has_reported_all());
+    let unreported = Vec::from_iter(unreported.map(|it| it.key.id.as_str()));
     // A whole name matches no further image that is hidden or not reported.
-    let is_complete = question.name.as_deref().is_some_and(|name| {
-        items
-            .iter()
-            .map(|it| &it.image)
-            .chain(&preloaded)
-            .any(|it| it == name)
-    }) || silent.is_empty() && question.visibility == Visibility::All;
+    let is_complete = names.iter().any(|it| Some(&*it.text) == wanted)
+        || unreported.is_empty() && question.visibility == Visibility::All;
+    let preloaded = names.extract_if(.., |it| it.outcome == Err(Obstacle::Preloaded));
+    let preloaded = Vec::from_iter(preloaded.map(|it| it.text));
+    let warnings = warnings::of(question, &names, &unreported);
+
+    let items = Vec::from_iter(names.into_iter().map(NameForecast::into_item));
+    let count = |verdict| items.iter().filter(|it| it.verdict == verdict).count();
+    let (pullable, unknown) = (count(OutageVerdict::Yes), count(OutageVerdict::Unknown));
+    let is_empty = items.is_empty() && preloaded.is_empty();
+    let verdict = if count(OutageVerdict::No) > 0 || is_empty && is_complete && wanted.is_some() {
+        OutageVerdict::No
+    } else if is_empty || unknown > 0 || !is_complete {
+        OutageVerdict::Unknown
+    } else {
+        OutageVerdict::Yes
+    };
+    let images = count_text(items.len() as u64, "image");
+    let summary = match items.len() {
+        0 if !is_empty => "every such image is preloaded on all nodes".to_owned(),
+        0 if wanted.is_some() => "no node has reported an image of that name".to_owned(),
+        0 => "no node has reported an image".to_owned(),
+        _ if unknown == 0 => format!("{pullable} of {images} would still pull"),
+        _ => format!("{pullable} of {images} would still pull; for {unknown} it is not known"),
+    };
     OutageForecast {
-        verdict: match items.len() {
-            _ if failing > 0 => OutageVerdict::No,
-            0 if is_complete && !preloaded.is_empty() => OutageVerdict::Yes,
-            0 if is_complete && question.name.is_some() => OutageVerdict::No,
-            all @ 1.. if all == pullable && is_complete => OutageVerdict::Yes,
-            _ => OutageVerdict::Unknown,
-        },
-        summary: match items.len() {
-            0 if !preloaded.is_empty() => texts::ONLY_PRELOADED.to_owned(),
-            images => texts::summary(images, pullable, failing, question.name.is_some()),
-        },
-        assumption: texts::ASSUMPTION.to_owned(),
+        verdict,
+        summary,
+        assumption: ASSUMPTION.to_owned(),
         images: items.len(),
         pullable,
         items,
@@ -204,52 +125,105 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
     }
 }
 
-/// `app:v1` must not find `app:v10`, or a pipeline would get the verdict of another image.
-fn is_named(text: &str, found: &NameForecast<'_>, wanted: &str) -> bool {
-    let ends_in = |whole: &str, end: &str| {
-        whole
-            .strip_suffix(end)
-            .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
-    };
-    if wanted.contains('*') {
-        let (pattern, name) = (wanted.parse().ok(), found.name.as_ref());
-        return name.is_some_and(|(repository, _)| is_listed(pattern.as_slice(), repository));
+/// Sorted by name. Clusters share nothing, so a name gets the worst result among those that have it.
+fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast<'_>> {
+    let mut clusters = BTreeMap::<&str, Vec<_>>::new();
+    for node in &question.nodes {
+        clusters.entry(&node.cluster).or_default().push(node);
     }
-    if let (Some((name, digest)), Some((repository, _))) = (wanted.split_once('@'), &found.name) {
-        let name = name
-            .rsplit_once(':')
-            .filter(|it| !it.1.contains('/'))
-            .map_or(name, |it| it.0);
-        return found.digest_text() == digest && ends_in(&repository.to_string(), name);
+    let (wanted, mut names) = (question.name.as_deref(), Vec::new());
+    let part = wanted.and_then(part_of_repository).unwrap_or_default();
+    for nodes in clusters.into_values() {
+        names.extend(ClusterReports::new(nodes, question.now_ms).forecast(part));
     }
-    if wanted
-        .rsplit('/')
-        .next()
-        .is_some_and(|last| last.contains(':') && !last.ends_with(':'))
-    {
-        // It may also be a registry with its port.
-        return ends_in(text, wanted)
-            || text
-                .strip_prefix(wanted)
-                .is_some_and(|rest| rest.starts_with('/'));
+    let mut held: HashSet<_> = names.iter().map(|it| it.text.clone()).collect();
+    let digests: HashSet<_> = names.iter().filter_map(|it| it.digest).collect();
+    for BypassedImage { name, is_private } in &question.bypassed {
+        let is_held = matches!(name.reference, Reference::Digest(it) if digests.contains(&it));
+        if !is_held && held.insert(name.to_string()) {
+            names.push(NameForecast {
+                repository: Some(&name.repository),
+                is_private: *is_private,
+                ..NameForecast::failing(name.to_string(), Obstacle::Bypassed)
+            });
+        }
     }
-    text.contains(wanted)
+    names.sort_by_cached_key(|it| (it.text.clone(), it.rank()));
+    names.dedup_by(|one, other| one.text == other.text);
+    names
 }
 
-fn item(image: String, found: &NameForecast<'_>) -> ImageForecast {
-    let cause = found.outcome.err();
-    let (why, remedy) = cause
-        .map(|cause| texts::explain(cause, &image, found))
-        .unzip();
-    ImageForecast {
-        digest: found.digest_text(),
-        private: found.is_private,
-        in_use: found.is_in_use,
-        verdict: cause.map_or(OutageVerdict::Yes, OutageCause::verdict),
-        cause,
-        why,
-        remedy,
-        holders: found.outcome.unwrap_or(0),
-        image,
+/// Text that the repository of each matching image contains. Tags and digests have no slash.
+fn part_of_repository(wanted: &str) -> Option<&str> {
+    let slash = wanted.rfind('/').filter(|_| !wanted.contains('*'))?;
+    let reference = wanted[slash..].find([':', '@']);
+    Some(reference.map_or(wanted, |at| &wanted[..slash + at]))
+}
+
+impl NameForecast<'_> {
+    /// An image that a runtime has, and of which the mirrors know little.
+    fn failing(text: String, obstacle: Obstacle) -> Self {
+        Self {
+            text,
+            repository: None,
+            digest: None,
+            is_private: true,
+            is_in_use: true,
+            is_deleted: false,
+            has_seeds: false,
+            outcome: Err(obstacle),
+        }
+    }
+
+    /// The lower, the worse.
+    fn rank(&self) -> (u8, usize) {
+        match &self.outcome {
+            Err(Obstacle::Preloaded) => (3, 0),
+            Ok(cover) => (2, cover.holders),
+            Err(it) => (u8::from(it.cause().verdict() == OutageVerdict::Unknown), 0),
+        }
+    }
+
+    /// `app:v1` must not find `app:v10`, or a pipeline would get the verdict of another image.
+    fn is_named(&self, wanted: &str) -> bool {
+        let ends_in = |whole: &str, end: &str| {
+            let rest = whole.strip_suffix(end);
+            rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+        };
+        let last = wanted.rsplit('/').next().unwrap_or(wanted);
+        match (self.repository, wanted.split_once('@')) {
+            (Some(repository), _) if wanted.contains('*') => {
+                is_listed(wanted.parse().ok().as_slice(), repository)
+            }
+            (Some(repository), Some((name, digest))) => {
+                let tagged = name.rsplit_once(':').filter(|it| !it.1.contains('/'));
+                self.digest.is_some_and(|it| it.to_string() == digest)
+                    && ends_in(&repository.to_string(), tagged.map_or(name, |it| it.0))
+            }
+            // It may also be a registry with its port.
+            _ if last.contains(':') && !last.ends_with(':') => {
+                ends_in(&self.text, wanted) || self.text.starts_with(&format!("{wanted}/"))
+            }
+            _ => self.text.contains(wanted),
+        }
+    }
+
+    fn into_item(self) -> ImageForecast {
+        let obstacle = self.outcome.as_ref().err().copied();
+        let (why, remedy) = obstacle.map(|it| it.explain(&self)).unzip();
+        let (cause, cover) = (obstacle.map(Obstacle::cause), self.outcome);
+        let ImageCover { holders, platforms } = cover.unwrap_or_default();
+        ImageForecast {
+            image: self.text,
+            digest: self.digest.map(|it| it.to_string()).unwrap_or_default(),
+            private: self.is_private,
+            in_use: self.is_in_use,
+            verdict: cause.map_or(OutageVerdict::Yes, |it| it.verdict()),
+            cause,
+            why,
+            remedy,
+            holders,
+            platforms: platforms.into_iter().collect(),
+        }
     }
 }

@@ -89,6 +89,22 @@ fn names(catalog: &Catalog, visibility: Visibility, filter: &ImageFilter) -> Vec
 }
 
 #[test]
+fn the_report_for_the_forecast_stays_while_its_node_is_absent() {
+    let (mut catalog, me) = (Catalog::default(), node("n-1"));
+    let report = HoldingsReport {
+        is_full_report: true,
+        outage: Some(Arc::default()),
+        ..HoldingsReport::default()
+    };
+    catalog.apply(&me, report);
+    for is_absent in [true, true, false] {
+        catalog.set_absent(is_absent.then(|| me.clone()));
+        catalog.retain_members(|_| false);
+        assert_eq!(catalog.outage_report_of_absent(&me).is_some(), is_absent);
+    }
+}
+
+#[test]
 fn a_gap_in_the_sequence_requests_a_full_report() {
     let mut catalog = Catalog::default();
     let me = node("a");

@@ -55,13 +55,11 @@ pub(crate) async fn of_reported(
     }
     let (mut nodes, elsewhere): (Vec<_>, _) = api.members.with_state(|membership| {
         let (clusters, unscheduled) = (membership.clusters(), unscheduled(membership));
-        let up = membership
-            .nodes()
-            .filter(|(_, presence)| *presence == NodePresence::Up);
-        let nodes = up.map(|(record, _)| {
+        let nodes = membership.nodes().map(|(record, presence)| {
             let cluster = clusters.of(&record.host).to_owned();
             ForecastNode {
                 key: MemberKey::of(&record.host),
+                is_up: presence == NodePresence::Up,
                 has_scheduler: !unscheduled.contains(&cluster),
                 cluster,
                 report: None,
@@ -75,6 +73,9 @@ pub(crate) async fn of_reported(
             .filter(|node| !elsewhere.contains(&node.key))
         {
             node.report = catalog.outage_report(&node.key);
+            if node.report.is_none() && !node.is_up {
+                node.report = catalog.outage_report_of_absent(&node.key);
+            }
         }
     });
     let question = ForecastQuestion {
@@ -89,7 +90,7 @@ pub(crate) async fn of_reported(
     computed.map_err(|_| Problem::unavailable("the forecast has failed; see the manager's log"))
 }
 
-/// The images that these nodes have lately pulled past their mirrors.
+/// The images that have lately bypassed the mirrors on nodes that are up.
 async fn bypassed(
     api: &Api,
     visibility: Visibility,
@@ -100,7 +101,8 @@ async fn bypassed(
         since_ms: Some(now_ms().saturating_sub(BYPASSED_WITHIN_MS)),
         ..PullFilter::default()
     };
-    let up: HashSet<_> = nodes.iter().map(|it| it.key.id.as_str()).collect();
+    let up = nodes.iter().filter(|it| it.is_up);
+    let up: HashSet<_> = up.map(|it| it.key.id.as_str()).collect();
     let pulls = api.pulls.list(visibility, &filter, MAX_BYPASSED).await?;
     let images = pulls
         .into_iter()

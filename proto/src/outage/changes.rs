@@ -2,8 +2,6 @@
 //!
 //! Every list of a report is sorted by its entries' keys. An added entry replaces the one with its key.
 
-use std::cmp::Ordering;
-
 use prost::Message as _;
 
 use super::report::{ImageStanding, OutageReport, RepositoryStanding, TagStanding};
@@ -24,15 +22,14 @@ pub struct OutageReportChanges {
 
 /// An item of one of a report's lists.
 trait ReportEntry: Clone + PartialEq {
-    /// Compares the keys.
-    fn order(&self, other: &Self) -> Ordering;
+    fn key(&self) -> impl Ord;
     /// About its size on the wire.
     fn bytes(&self) -> usize;
 }
 
 impl ReportEntry for RepositoryStanding {
-    fn order(&self, other: &Self) -> Ordering {
-        (&self.repository, self.kind).cmp(&(&other.repository, other.kind))
+    fn key(&self) -> impl Ord {
+        (&self.repository, self.kind)
     }
 
     fn bytes(&self) -> usize {
@@ -41,9 +38,9 @@ impl ReportEntry for RepositoryStanding {
 }
 
 impl ReportEntry for TagStanding {
-    /// A tag may have an earlier record beside its own.
-    fn order(&self, other: &Self) -> Ordering {
-        (&self.tag, self.digest).cmp(&(&other.tag, other.digest))
+    /// Version 0.6.0 reports a tag's earlier record too, and removes a record by its digest.
+    fn key(&self) -> impl Ord {
+        (&self.tag, self.digest)
     }
 
     fn bytes(&self) -> usize {
@@ -52,8 +49,8 @@ impl ReportEntry for TagStanding {
 }
 
 impl ReportEntry for ImageStanding {
-    fn order(&self, other: &Self) -> Ordering {
-        self.digest.cmp(&other.digest)
+    fn key(&self) -> impl Ord {
+        self.digest
     }
 
     fn bytes(&self) -> usize {
@@ -62,13 +59,8 @@ impl ReportEntry for ImageStanding {
 }
 
 impl ReportEntry for (Reference, u64) {
-    fn order(&self, other: &Self) -> Ordering {
-        match (&self.0, &other.0) {
-            (Reference::Tag(one), Reference::Tag(other)) => one.cmp(other),
-            (Reference::Digest(one), Reference::Digest(other)) => one.cmp(other),
-            (Reference::Tag(_), Reference::Digest(_)) => Ordering::Less,
-            (Reference::Digest(_), Reference::Tag(_)) => Ordering::Greater,
-        }
+    fn key(&self) -> impl Ord {
+        self.0.to_string()
     }
 
     fn bytes(&self) -> usize {
@@ -77,8 +69,8 @@ impl ReportEntry for (Reference, u64) {
 }
 
 impl ReportEntry for Digest {
-    fn order(&self, other: &Self) -> Ordering {
-        self.cmp(other)
+    fn key(&self) -> impl Ord {
+        self
     }
 
     fn bytes(&self) -> usize {
@@ -88,12 +80,12 @@ impl ReportEntry for Digest {
 
 /// Of entries with one key, the first stays.
 fn sort<T: ReportEntry>(list: &mut Vec<T>) {
-    list.sort_by(T::order);
-    list.dedup_by(|one, other| one.order(other).is_eq());
+    list.sort_by(|one, other| one.key().cmp(&other.key()));
+    list.dedup_by(|one, other| one.key() == other.key());
 }
 
 fn position<T: ReportEntry>(list: &[T], entry: &T) -> Option<usize> {
-    list.binary_search_by(|it| it.order(entry)).ok()
+    list.binary_search_by(|it| it.key().cmp(&entry.key())).ok()
 }
 
 fn find<'a, T: ReportEntry>(list: &'a [T], entry: &T) -> Option<&'a T> {
@@ -210,6 +202,7 @@ impl OutageReport {
         }
         let mut added = Self {
             open_in_outage: now.open_in_outage.clone(),
+            assume_down: now.assume_down.clone(),
             unnamed: room.take_added(&self.unnamed, &now.unnamed),
             repositories: Vec::new(),
             ..*now
@@ -254,7 +247,7 @@ impl OutageReport {
             }
         }
         let mut new = Vec::new();
-        for standing in added.repositories {
+        for standing in std::mem::take(&mut added.repositories) {
             let Some(known) = self.standing_like(&standing) else {
                 new.push(standing);
                 continue;
@@ -267,11 +260,12 @@ impl OutageReport {
             add(&mut known.withdrawn, standing.withdrawn);
         }
         add(&mut self.repositories, new);
-        add(&mut self.unnamed, added.unnamed);
-        self.open_in_outage = added.open_in_outage;
-        self.is_truncated = added.is_truncated;
-        self.takes_tags_from_mirrors = added.takes_tags_from_mirrors;
-        self.has_gossip = added.has_gossip;
+        add(&mut self.unnamed, std::mem::take(&mut added.unnamed));
+        *self = Self {
+            repositories: std::mem::take(&mut self.repositories),
+            unnamed: std::mem::take(&mut self.unnamed),
+            ..added
+        };
     }
 
     fn standing_like(&mut self, other: &RepositoryStanding) -> Option<&mut RepositoryStanding> {
@@ -323,7 +317,7 @@ mod tests {
             let known = report
                 .repositories
                 .iter()
-                .position(|it| it.order(&new).is_eq());
+                .position(|it| it.key() == new.key());
             let at = known.unwrap_or_else(|| {
                 report.repositories.push(new);
                 report.repositories.len() - 1
@@ -337,14 +331,15 @@ mod tests {
                     tag: format!("v{}", key / 2).parse().unwrap(),
                     digest,
                     confirmed_ms: value.into(),
+                    renewed_ms: 0,
                     until_ms: 0,
+                    vouches: true,
                     is_blocked: false,
                     hides_public: false,
                 }),
                 1 => standing.images.push(ImageStanding {
                     digest,
                     is_open: value == 0,
-                    is_linked: false,
                     is_blocked: false,
                     is_in_use: false,
                     is_preloaded: false,

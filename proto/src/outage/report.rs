@@ -11,24 +11,28 @@ use super::scope::{MAX_PATTERNS, RepositoryPattern};
 use crate::digest::Digest;
 use crate::holdings::{HeldBlobMask, MAX_BLOBS, MAX_RUNTIME_IMAGES};
 use crate::invalid::Invalid;
-use crate::name::{Reference, Repository, Tag};
+use crate::name::{Reference, RegistryName, Repository, Tag};
+use crate::pulls::bounded_text;
 use crate::wire;
 
-/// Enough for about 12,000 tagged images, which only a large seed has.
+/// Enough for about 11,000 tagged images, which only a large seed has.
 pub const MAX_REPORT_BYTES: usize = 2 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OutageReport {
     pub open_in_outage: Vec<RepositoryPattern>,
+    pub assume_down: Vec<RegistryName>,
     pub repositories: Vec<RepositoryStanding>,
     /// Images in containerd whose names the node does not know.
     pub unnamed: Vec<Digest>,
     /// Whether repositories are left out. Each one is reported whole or not at all.
     pub is_truncated: bool,
-    /// False with `tags_only_from_seeds`, and for versions up to 0.5.0.
+    /// False with `tags_only_from_seeds`.
     pub takes_tags_from_mirrors: bool,
     /// The node finds holders also while no scheduler is up.
     pub has_gossip: bool,
+    /// The node tells other nodes its [claims](super::claims). False for version 0.6.0.
+    pub answers_claims: bool,
 }
 
 /// Which rules give out a repository's images. One repository may have several kinds.
@@ -45,7 +49,7 @@ pub struct RepositoryStanding {
     pub kind: StandingKind,
     /// When the registry last let anonymous clients read it.
     pub public_ms: u64,
-    /// When the node stops serving its records.
+    /// When the node stops serving its records; 0 for private ones that it does not open.
     pub until_ms: u64,
     /// When the registry refused anonymous clients the whole repository.
     pub refused_ms: u64,
@@ -67,10 +71,14 @@ pub struct TagStanding {
     pub digest: Digest,
     /// 0 for a name that only containerd has.
     pub confirmed_ms: u64,
+    /// When the registry last confirmed the record without a pull.
+    pub renewed_ms: u64,
     /// When the node stops serving it.
     pub until_ms: u64,
     pub is_blocked: bool,
-    /// As in [`TagClaim::Confirmed`](super::tags::TagClaim::Confirmed).
+    /// False if the node has taken it on one node's word, or from containerd's names.
+    pub vouches: bool,
+    /// As in [`ClaimedRecord`](super::choice::ClaimedRecord).
     pub hides_public: bool,
 }
 
@@ -80,8 +88,6 @@ pub struct ImageStanding {
     pub digest: Digest,
     /// The node would give out its manifest.
     pub is_open: bool,
-    /// The registry has placed it in the repository, and not only containerd's labels.
-    pub is_linked: bool,
     pub is_blocked: bool,
     /// The node's runtime has it, as far as the node can tell.
     pub is_in_use: bool,
@@ -94,6 +100,8 @@ pub struct ImageStanding {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlatformStanding {
     pub digest: Digest,
+    /// `os/architecture[/variant]`; empty if unknown.
+    pub name: String,
     /// The number of its blobs.
     pub blobs: usize,
     pub held: HeldBlobMask,
@@ -145,6 +153,10 @@ impl OutageReport {
     }
 }
 
+fn texts(entries: &[impl ToString]) -> Vec<String> {
+    entries.iter().map(ToString::to_string).collect()
+}
+
 fn digest(digest: &Digest) -> Bytes {
     digest.to_wire().into()
 }
@@ -161,16 +173,14 @@ fn all<W, T: TryFrom<W, Error = Invalid>>(received: Vec<W>) -> Result<Vec<T>, In
 impl From<&OutageReport> for wire::OutageReport {
     fn from(report: &OutageReport) -> Self {
         Self {
-            open_in_outage: report
-                .open_in_outage
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            open_in_outage: texts(&report.open_in_outage),
+            assume_down: texts(&report.assume_down),
             repositories: report.repositories.iter().map(Into::into).collect(),
             unnamed: report.unnamed.iter().map(digest).collect(),
             truncated: report.is_truncated,
             takes_tags_from_mirrors: report.takes_tags_from_mirrors,
             gossip: report.has_gossip,
+            answers_claims: report.answers_claims,
         }
     }
 }
@@ -180,9 +190,11 @@ impl TryFrom<wire::OutageReport> for OutageReport {
 
     fn try_from(report: wire::OutageReport) -> Result<Self, Invalid> {
         let patterns = report.open_in_outage.iter().take(MAX_PATTERNS);
+        let registries = report.assume_down.iter().take(MAX_PATTERNS);
         let unnamed = report.unnamed.iter().take(MAX_RUNTIME_IMAGES);
         Ok(Self {
             open_in_outage: patterns.map(|it| it.parse()).collect::<Result<_, _>>()?,
+            assume_down: registries.map(|it| it.parse()).collect::<Result<_, _>>()?,
             unnamed: unnamed
                 .map(|it| Digest::from_wire(it))
                 .collect::<Result<_, _>>()?,
@@ -190,6 +202,7 @@ impl TryFrom<wire::OutageReport> for OutageReport {
             is_truncated: report.truncated,
             takes_tags_from_mirrors: report.takes_tags_from_mirrors,
             has_gossip: report.gossip,
+            answers_claims: report.answers_claims,
         })
     }
 }
@@ -262,6 +275,8 @@ impl From<&TagStanding> for wire::TagStanding {
             confirmed_ms: tag.confirmed_ms,
             until_ms: tag.until_ms,
             blocked: tag.is_blocked,
+            vouches: tag.vouches,
+            renewed_ms: tag.renewed_ms,
             hides_public: tag.hides_public,
         }
     }
@@ -277,6 +292,8 @@ impl TryFrom<wire::TagStanding> for TagStanding {
             confirmed_ms: tag.confirmed_ms,
             until_ms: tag.until_ms,
             is_blocked: tag.blocked,
+            vouches: tag.vouches,
+            renewed_ms: tag.renewed_ms,
             hides_public: tag.hides_public,
         })
     }
@@ -286,6 +303,7 @@ impl From<&ImageStanding> for wire::ImageStanding {
     fn from(image: &ImageStanding) -> Self {
         let platform = |platform: &PlatformStanding| wire::PlatformStanding {
             digest: digest(&platform.digest),
+            name: platform.name.clone(),
             blobs: u32::try_from(platform.blobs).unwrap_or(u32::MAX),
             held: platform.held.to_wire(),
             open: platform.open.to_wire(),
@@ -293,7 +311,6 @@ impl From<&ImageStanding> for wire::ImageStanding {
         Self {
             digest: digest(&image.digest),
             open: image.is_open,
-            linked: image.is_linked,
             blocked: image.is_blocked,
             in_use: image.is_in_use,
             preloaded: image.is_preloaded,
@@ -309,7 +326,6 @@ impl TryFrom<wire::ImageStanding> for ImageStanding {
         Ok(Self {
             digest: Digest::from_wire(&image.digest)?,
             is_open: image.open,
-            is_linked: image.linked,
             is_blocked: image.blocked,
             is_in_use: image.in_use,
             is_preloaded: image.preloaded,
@@ -327,6 +343,7 @@ impl TryFrom<wire::PlatformStanding> for PlatformStanding {
             .filter(|blobs| *blobs <= MAX_BLOBS);
         Ok(Self {
             digest: Digest::from_wire(&platform.digest)?,
+            name: bounded_text(&platform.name),
             blobs: blobs.ok_or_else(|| Invalid::new("image", "has too many blobs"))?,
             held: HeldBlobMask::from_wire(&platform.held)?,
             open: HeldBlobMask::from_wire(&platform.open)?,
@@ -347,12 +364,15 @@ mod tests {
             tag: format!("v{number}").parse().unwrap(),
             digest,
             confirmed_ms: 1,
+            renewed_ms: 7,
             until_ms: 2,
+            vouches: true,
             is_blocked: true,
             hides_public: true,
         };
         let platform = PlatformStanding {
             digest,
+            name: "linux/arm64".to_owned(),
             blobs: 2,
             held: HeldBlobMask::of([true, true]),
             open: HeldBlobMask::of([false, true]),
@@ -365,7 +385,6 @@ mod tests {
             images: vec![ImageStanding {
                 digest,
                 is_open: true,
-                is_linked: false,
                 is_blocked: false,
                 is_in_use: true,
                 is_preloaded: true,
@@ -408,6 +427,8 @@ mod tests {
                 is_truncated: true,
                 takes_tags_from_mirrors: true,
                 has_gossip: true,
+                answers_claims: true,
+                assume_down: vec!["r.test".parse().unwrap()],
             };
             let mut bytes = wire::OutageReport::from(&report).encode_to_vec();
             prop_assert_eq!(parse(&bytes), Some(report));

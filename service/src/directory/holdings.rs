@@ -18,7 +18,6 @@ use darner_proto::holdings::{
     MAX_REPORT, RuntimeImages,
 };
 use darner_proto::id::Host;
-use darner_proto::outage::changes::OutageReportChanges;
 use darner_proto::outage::report::OutageReport;
 use darner_proto::wire;
 use darner_proto::wire::catalog_client::CatalogClient;
@@ -194,7 +193,6 @@ struct HoldingsReporter {
     left_off: u32,
     runtime: RuntimeImages,
     reported_runtime: RuntimeImages,
-    takes_changes: bool,
     outage: OutageSender,
     wanted: BTreeSet<Digest>,
     described: HashMap<Digest, Arc<ImageFacts>>,
@@ -218,8 +216,7 @@ impl HoldingsReporter {
             let known = self.described.get(digest);
             self.wanted.contains(digest) || known.is_some_and(|known| known != *facts)
         });
-        let runtime_changes = self.reported_runtime.changes_to(&self.runtime);
-        let mut report = HoldingsReport {
+        let report = HoldingsReport {
             sequence: self.sequence + 1,
             is_full_report: !self.has_started,
             held: changed
@@ -232,32 +229,14 @@ impl HoldingsReporter {
                 .take(MAX_FACTS)
                 .collect(),
             omitted: now.left_off,
+            runtime_changes: self.reported_runtime.changes_to(&self.runtime),
+            outage_changes: self.outage.next_changes(&now.outage),
             ..HoldingsReport::default()
         };
-        if self.takes_changes {
-            report.runtime_changes = runtime_changes;
-            report.outage_changes = self.outage.next_changes(&now.outage);
-        } else {
-            report.runtime = runtime_changes.map(|_| self.runtime.clone());
-            // The first response tells whether the manager takes changes. A whole report may be lost to a slow link.
-            let may_be_large = self.has_started
-                && report.held.is_empty()
-                && report.facts.is_empty()
-                && report.runtime.is_none();
-            report.outage = self.outage.next_whole(&now.outage, may_be_large);
-            if report.is_full_report && report.outage.is_none() {
-                report.outage_changes = Some(OutageReportChanges {
-                    has_more: true,
-                    ..OutageReportChanges::default()
-                });
-            }
-        }
         let is_unchanged = report.held.is_empty()
             && report.removed.is_empty()
             && report.facts.is_empty()
-            && report.runtime.is_none()
             && report.runtime_changes.is_none()
-            && report.outage.is_none()
             && report.outage_changes.is_none()
             && report.omitted == self.left_off;
         (report.is_full_report || self.is_list_open || !is_unchanged).then_some(report)
@@ -266,21 +245,19 @@ impl HoldingsReporter {
     /// Notes that the manager received `report`, and has responded after `took`.
     fn answered(&mut self, report: HoldingsReport, reply: &HoldingsReply, took: Duration) {
         self.sequence = report.sequence;
-        if reply.needs_full_report || self.takes_changes && !reply.takes_changes {
+        if reply.needs_full_report {
             self.forget();
             return;
         }
         self.has_started = true;
-        self.takes_changes = reply.takes_changes;
         self.is_list_open = report.held.len() == MAX_HELD;
         self.left_off = report.omitted;
-        if let Some(runtime) = report.runtime {
-            self.reported_runtime = runtime;
-        }
         if let Some(changes) = report.runtime_changes {
             self.reported_runtime.apply(changes);
         }
-        self.outage.answered(report.outage_changes, took);
+        if let Some(changes) = report.outage_changes {
+            self.outage.answered(changes, took);
+        }
         for held in report.held {
             self.reported.insert(held.key, held);
         }

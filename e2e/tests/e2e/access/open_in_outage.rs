@@ -447,7 +447,7 @@ fn the_settings_work_when_they_are_first_set_while_the_registry_refuses() {
             scene,
             &["images", "--outage", "team/app:v1"],
             0,
-            "1 of 1 image would still pull\nwarning  only one node holds",
+            "1 of 1 image would still pull\nyes      on linux/",
         )
         .await?;
         pull_without_login(&cluster.mirrors[1], &listed).await?;

@@ -1,150 +1,135 @@
-//! Groups the reports of one cluster by repository, with what is known of the nodes' settings. Pure.
+//! Groups the reports of one cluster by repository, and derives the settings of a new node from those of the mirrors. Pure.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use darner_api::outage::OutageCause;
 use darner_proto::id::Role;
-use darner_proto::name::{RegistryName, Repository};
+use darner_proto::name::Repository;
+use darner_proto::outage::choice::TagTrust;
 use darner_proto::outage::report::{OutageReport, RepositoryStanding};
-use darner_proto::outage::scope::{RepositoryPattern, is_listed};
+use darner_proto::outage::scope::is_listed;
 
-use super::repository::{NodeStanding, RepositoryReports};
-use super::{ForecastNode, NameForecast};
+use super::repository::RepositoryReports;
+use super::{ForecastNode, NameForecast, Obstacle};
+
+/// A record that expires this soon counts as expired, since clocks differ and a pull takes time.
+const EXPIRY_MARGIN_MS: u64 = 60_000;
+
+pub(super) type NodeStanding<'a> = (&'a ForecastNode, &'a RepositoryStanding);
 
 pub(super) struct ClusterReports<'a> {
     nodes: Vec<&'a ForecastNode>,
-    /// The distinct values of `open_in_outage`, each with whether a mirror has it.
-    scopes: Vec<(&'a [RepositoryPattern], bool)>,
-    /// Each standing comes with the index of its node's scope.
-    repositories: HashMap<&'a Repository, Vec<(&'a ForecastNode, usize, &'a RepositoryStanding)>>,
-    /// The registries of which a seed has public records.
-    seeded: HashSet<&'a RegistryName>,
+    /// Reports with each set of settings that a new node may have.
+    settings: Vec<&'a OutageReport>,
+    /// The nodes that are up, and may know more than the manager has heard.
+    silent: Vec<&'a ForecastNode>,
+    pub(super) has_seeds: bool,
+    /// The number of mirrors that are up.
+    pub(super) mirrors: usize,
+    /// False if a node has neither a scheduler nor gossip.
+    pub(super) finds_holders: bool,
+    /// A record must last beyond this time.
+    pub(super) horizon_ms: u64,
 }
 
-fn is_seed(node: &ForecastNode) -> bool {
-    node.key.role == Role::Seed
+/// The settings of a new node for one repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct NewNode {
+    /// Its `open_in_outage` covers the repository.
+    pub(super) lists: bool,
+    pub(super) trust: TagTrust,
+}
+
+impl ForecastNode {
+    pub(super) fn is_seed(&self) -> bool {
+        self.key.role == Role::Seed
+    }
+
+    /// A node of 0.6.0 follows other rules, so its report only names its images.
+    fn follows_these_rules(&self) -> bool {
+        self.report.as_ref().is_some_and(|it| it.answers_claims)
+    }
+
+    pub(super) fn has_reported_all(&self) -> bool {
+        self.follows_these_rules() && self.report.iter().all(|it| !it.is_truncated)
+    }
 }
 
 impl<'a> ClusterReports<'a> {
-    pub(super) fn new(nodes: Vec<&'a ForecastNode>) -> Self {
-        let mut cluster = Self {
-            nodes: nodes.clone(),
-            scopes: Vec::new(),
-            repositories: HashMap::new(),
-            seeded: HashSet::new(),
-        };
-        for node in nodes {
-            node.report
-                .as_deref()
-                .inspect(|report| cluster.add(node, report));
+    pub(super) fn new(nodes: Vec<&'a ForecastNode>, now_ms: u64) -> Self {
+        let up = || nodes.iter().copied().filter(|it| it.is_up);
+        let mirrors = || up().filter(|it| !it.is_seed());
+        let mut settings = Vec::from_iter(mirrors().filter_map(|it| it.report.as_deref()));
+        if settings.is_empty() {
+            settings.extend(nodes.iter().filter_map(|it| it.report.as_deref()));
         }
-        cluster
+        settings.dedup_by_key(|&mut it| {
+            (
+                &it.open_in_outage,
+                &it.assume_down,
+                it.takes_tags_from_mirrors,
+            )
+        });
+        Self {
+            settings,
+            silent: up().filter(|it| !it.has_reported_all()).collect(),
+            has_seeds: nodes.iter().any(|it| it.is_seed()),
+            mirrors: mirrors().count(),
+            finds_holders: up()
+                .all(|it| it.has_scheduler || it.report.as_ref().is_some_and(|it| it.has_gossip)),
+            horizon_ms: now_ms + EXPIRY_MARGIN_MS,
+            nodes,
+        }
     }
 
-    fn add(&mut self, node: &'a ForecastNode, report: &'a OutageReport) {
-        let patterns = &report.open_in_outage[..];
-        let scope = self
-            .scopes
-            .iter()
-            .position(|scope| scope.0 == patterns)
-            .unwrap_or_else(|| {
-                self.scopes.push((patterns, false));
-                self.scopes.len() - 1
-            });
-        self.scopes[scope].1 |= !is_seed(node);
-        for standing in &report.repositories {
-            self.repositories
-                .entry(&standing.repository)
-                .or_default()
-                .push((node, scope, standing));
-            if is_seed(node) && standing.public_ms > 0 {
-                self.seeded.insert(&standing.repository.registry);
+    /// Covers the repositories with `part` in their names, and the images without a name.
+    pub(super) fn forecast(&self, part: &str) -> Vec<NameForecast<'a>> {
+        let mut repositories = HashMap::<&Repository, Vec<NodeStanding<'a>>>::new();
+        let mut unnamed = BTreeSet::new();
+        for &node in &self.nodes {
+            let Some(report) = &node.report else { continue };
+            for standing in &report.repositories {
+                let standings = repositories.entry(&standing.repository).or_default();
+                standings.push((node, standing));
+            }
+            unnamed.extend(report.unnamed.iter().copied());
+        }
+        let mut found = Vec::new();
+        for (repository, standings) in repositories {
+            if repository.to_string().contains(part) {
+                found.extend(RepositoryReports::new(self, repository, standings).forecast());
             }
         }
-    }
-
-    pub(super) fn forecast(self, now_ms: u64) -> Vec<NameForecast<'a>> {
-        let is_partial =
-            |node: &&ForecastNode| node.report.as_ref().is_none_or(|it| it.is_truncated);
-        let partial = Vec::from_iter(self.nodes.iter().copied().filter(is_partial));
-        let (has_seeds, has_mirrors) = (
-            self.nodes.iter().any(|it| is_seed(it)),
-            self.scopes.iter().any(|it| it.1),
-        );
-        let mut of_mirrors = self
-            .nodes
-            .iter()
-            .filter(|it| !is_seed(it) || !has_mirrors)
-            .filter_map(|it| it.report.as_deref());
-        let takes_tags_from_mirrors = of_mirrors.all(|it| it.takes_tags_from_mirrors);
-        let mirrors = self.nodes.iter().filter(|it| !is_seed(it)).count();
-        let mut found = Vec::new();
-        for (repository, standings) in &self.repositories {
-            let lists = Vec::from_iter(
-                self.scopes
-                    .iter()
-                    .map(|scope| is_listed(scope.0, repository)),
-            );
-            // A new node has the settings of the present mirrors.
-            let of_mirrors = || {
-                lists
-                    .iter()
-                    .zip(&self.scopes)
-                    .filter(|it| it.1.1 || !has_mirrors)
-                    .map(|it| *it.0)
-            };
-            let reporting = standings.iter().map(|it| it.0).filter(is_partial);
-            let reporting: HashSet<_> = reporting.map(|node| &node.key).collect();
-            let silent = || partial.iter().filter(|node| !reporting.contains(&node.key));
-            let standings = standings
-                .iter()
-                .map(|&(node, scope, standing)| NodeStanding {
-                    standing,
-                    is_seed: is_seed(node),
-                    lists: lists[scope],
-                });
-            let reports = RepositoryReports {
-                repository,
-                standings: standings.collect(),
-                is_listed_anywhere: of_mirrors().any(|lists| lists),
-                is_listed_everywhere: of_mirrors().all(|lists| lists),
-                has_seeds,
-                mirrors,
-                takes_tags_from_mirrors,
-                seeds_know_registry: self.seeded.contains(&repository.registry),
-                has_silent_node: silent().next().is_some(),
-                has_silent_seed: silent().any(|node| is_seed(node)),
-                now_ms,
-            };
-            found.extend(reports.forecast());
-        }
-        let has_gossip = |node: &ForecastNode| node.report.as_ref().is_some_and(|it| it.has_gossip);
-        if self
-            .nodes
-            .iter()
-            .any(|node| !node.has_scheduler && !has_gossip(node))
-        {
-            found
-                .iter_mut()
-                .for_each(|it| it.outcome = it.outcome.and(Err(OutageCause::NoScheduler)));
-        }
         let named: HashSet<_> = found.iter().filter_map(|it| it.digest).collect();
-        let unnamed = self
-            .nodes
-            .iter()
-            .filter_map(|node| node.report.as_deref())
-            .flat_map(|it| &it.unnamed);
-        let unnamed: BTreeSet<_> = unnamed.filter(|digest| !named.contains(digest)).collect();
+        unnamed.retain(|digest| !named.contains(digest));
         found.extend(unnamed.into_iter().map(|digest| NameForecast {
-            name: None,
-            digest: Some(*digest),
-            is_private: true,
-            is_in_use: true,
-            is_deleted: false,
-            has_seeds,
-            outcome: Err(OutageCause::Unnamed),
-            detail: None,
+            digest: Some(digest),
+            ..NameForecast::failing(digest.to_string(), Obstacle::Unnamed)
         }));
         found
+    }
+
+    /// A truncated report has each repository whole or not at all.
+    pub(super) fn has_silent_node(&self, standings: &[NodeStanding<'a>]) -> bool {
+        let is_heard = |node: &ForecastNode| {
+            node.follows_these_rules() && standings.iter().any(|it| it.0.key == node.key)
+        };
+        !self.silent.iter().all(|node| is_heard(node))
+    }
+
+    /// There are several only while the mirrors' settings differ.
+    pub(super) fn new_nodes(&self, repository: &Repository, seeds_decline: bool) -> Vec<NewNode> {
+        let new_node = |report: &&OutageReport| {
+            let lists = is_listed(&report.open_in_outage, repository);
+            let trust = TagTrust {
+                takes_one_word: lists || report.assume_down.contains(&repository.registry),
+                ignores_mirrors: !report.takes_tags_from_mirrors
+                    && self.has_seeds
+                    && !seeds_decline,
+            };
+            NewNode { lists, trust }
+        };
+        let mut new_nodes = Vec::from_iter(self.settings.iter().map(new_node));
+        new_nodes.dedup();
+        new_nodes
     }
 }

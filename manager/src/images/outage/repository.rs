@@ -1,565 +1,332 @@
-//! Combines the nodes' reports on one repository, in the order in which a new node would use their answers. Pure.
+//! Predicts a new node's pulls from one repository. Pure.
 //!
-//! An import comes first. Then a private tag that the registry has confirmed, then the public one, and last containerd's names.
+//! An import comes first. Otherwise [`choose_tag`] picks a tag's image from the nodes' claims, as it does for a pull, and the
+//! nodes together must be able to give out all of that image.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use darner_api::outage::OutageCause;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::outage::records::{
-    ClaimSource, HolderTrust, ImageState, RecordClaim, TagEvidence, TagNeed, TagStep,
+use darner_proto::oci::ImageName;
+use darner_proto::outage::choice::{
+    ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag,
 };
-use darner_proto::outage::report::{ImageStanding, RepositoryStanding, StandingKind, TagStanding};
-use darner_proto::outage::tags::{TagChoice, TagClaim, choose_tag};
-use darner_proto::scheduler::MAX_FOUND;
+use darner_proto::outage::report::StandingKind::{self, Imported, Private, Public};
+use darner_proto::outage::report::{RepositoryStanding, TagStanding};
 
-use super::{CauseDetail, NameForecast};
-use StandingKind::{Imported, Private, Public};
+use super::cluster::{ClusterReports, NewNode, NodeStanding};
+use super::image::{ImageCover, MergedImage};
+use super::{ForecastNode, NameForecast, Obstacle};
 
-/// A record that expires this soon counts as expired, since clocks differ and a pull takes time.
-const EXPIRY_MARGIN_MS: u64 = 60_000;
-
-type Outcome = Result<usize, OutageCause>;
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct NodeStanding<'a> {
-    pub(super) standing: &'a RepositoryStanding,
-    pub(super) is_seed: bool,
-    /// The node's `open_in_outage` covers the repository.
-    pub(super) lists: bool,
-}
-
-pub(super) struct RepositoryReports<'a> {
-    pub(super) repository: &'a Repository,
-    pub(super) standings: Vec<NodeStanding<'a>>,
-    pub(super) is_listed_anywhere: bool,
-    pub(super) is_listed_everywhere: bool,
-    pub(super) has_seeds: bool,
-    /// The number of the cluster's other nodes.
-    pub(super) mirrors: usize,
-    /// True unless a mirror has `tags_only_from_seeds`, or version 0.5.0.
-    pub(super) takes_tags_from_mirrors: bool,
-    pub(super) seeds_know_registry: bool,
-    pub(super) has_silent_node: bool,
-    pub(super) has_silent_seed: bool,
-    pub(super) now_ms: u64,
-}
-
-/// One image under one kind of rules, on all nodes together.
-#[derive(Default)]
-struct MergedImage {
-    is_open: bool,
-    is_linked: bool,
-    is_blocked: bool,
-    is_in_use: bool,
-    /// The nodes that have it from no registry.
-    preloaded: usize,
-    has_link_anywhere: bool,
-    platforms: HashMap<Digest, Vec<MergedBlob>>,
-}
-
-#[derive(Clone, Default)]
-struct MergedBlob {
-    /// Nodes that have the bytes.
-    holders: usize,
-    /// Those of them that would give them out, or have the proof.
-    givers: usize,
-    is_open: bool,
-}
-
-struct MergedRepository<'r, 'a> {
-    reports: &'r RepositoryReports<'a>,
-    images: HashMap<(StandingKind, Digest), MergedImage>,
+pub(super) struct RepositoryReports<'c, 'a> {
+    cluster: &'c ClusterReports<'a>,
+    repository: &'a Repository,
+    standings: Vec<NodeStanding<'a>>,
+    images: HashMap<(StandingKind, Digest), MergedImage<'a>>,
+    /// The time of each name's latest withdrawal.
     withdrawn: HashMap<(StandingKind, &'a Reference), u64>,
-    /// The registry's last word to anonymous clients was not a refusal.
+    /// When the registry last refused anonymous clients the whole repository.
+    refused_ms: Option<u64>,
+    /// The registry has served anonymous clients since then.
     is_public: bool,
-    is_kept_on_node: bool,
-    /// The registry has answered none of the nodes that have its private images.
-    is_never_answered: bool,
-    seeds_decide: bool,
+    /// Why the holders would open no private image, even to a node that lists the repository.
+    holders_obstacle: Option<Obstacle>,
+    new_nodes: Vec<NewNode>,
+    has_silent_node: bool,
 }
 
-type NodeTag<'a> = (NodeStanding<'a>, &'a TagStanding);
+/// One node's record of a tag.
+struct NodeRecord<'a> {
+    node: &'a ForecastNode,
+    kind: StandingKind,
+    tag: &'a TagStanding,
+}
 
-impl<'a> RepositoryReports<'a> {
-    pub(super) fn forecast(&self) -> Vec<NameForecast<'a>> {
-        let merged = MergedRepository::new(self);
-        let mut tags = BTreeMap::<&Tag, Vec<NodeTag<'a>>>::new();
-        for node in &self.standings {
-            node.standing
-                .tags
-                .iter()
-                .for_each(|tag| tags.entry(&tag.tag).or_default().push((*node, tag)));
+/// The image that a pull ends at.
+struct PredictedPull {
+    kind: StandingKind,
+    digest: Digest,
+    outcome: Result<ImageCover, Obstacle>,
+}
+
+impl<'c, 'a> RepositoryReports<'c, 'a> {
+    pub(super) fn new(
+        cluster: &'c ClusterReports<'a>,
+        repository: &'a Repository,
+        standings: Vec<NodeStanding<'a>>,
+    ) -> Self {
+        let (mut images, mut withdrawn) = (HashMap::<_, MergedImage<'a>>::new(), HashMap::new());
+        for (node, standing) in &standings {
+            let (kind, answers) = (standing.kind, standing.until_ms > cluster.horizon_ms);
+            for image in &standing.images {
+                let merged = images.entry((kind, image.digest)).or_default();
+                if node.is_up {
+                    merged.add(image, kind, answers);
+                } else {
+                    merged.add_of_down_node(image);
+                }
+            }
+            for (reference, at_ms) in standing.withdrawn.iter().filter(|_| node.is_up) {
+                let latest = withdrawn.entry((kind, reference)).or_insert(0);
+                *latest = (*at_ms).max(*latest);
+            }
         }
-        let mut untagged = BTreeSet::from_iter(
-            merged
-                .images
-                .iter()
-                .filter(|it| it.1.is_of_interest())
-                .map(|it| it.0.1),
-        );
-        tags.retain(|_, records| records.iter().any(|it| untagged.contains(&it.1.digest)));
-        let mut found = Vec::from_iter(
-            tags.into_iter()
-                .filter_map(|(tag, records)| merged.by_tag(tag, &records)),
-        );
-        untagged = &untagged - &found.iter().filter_map(|it| it.digest).collect();
-        found.extend(untagged.into_iter().map(|digest| merged.by_digest(digest)));
+        let latest = |time: fn(&RepositoryStanding) -> u64| {
+            let times = standings.iter().map(|it| time(it.1));
+            times.filter(|at_ms| *at_ms > 0).max()
+        };
+        let refused_ms = latest(|it| it.refused_ms);
+        let seeds_decline = standings.iter().any(|it| it.0.is_up && it.1.seeds_decline);
+        Self {
+            is_public: latest(|it| it.public_ms) > refused_ms,
+            holders_obstacle: holders_obstacle(&standings),
+            new_nodes: cluster.new_nodes(repository, seeds_decline),
+            has_silent_node: cluster.has_silent_node(&standings),
+            cluster,
+            repository,
+            standings,
+            images,
+            withdrawn,
+            refused_ms,
+        }
+    }
+
+    /// An image is listed by its digest only if no tag resolves to it.
+    pub(super) fn forecast(&self) -> Vec<NameForecast<'a>> {
+        let mut tags = BTreeMap::<&Tag, Vec<_>>::new();
+        for &(node, standing) in &self.standings {
+            for tag in &standing.tags {
+                let (records, kind) = (tags.entry(&tag.tag).or_default(), standing.kind);
+                records.push(NodeRecord { node, kind, tag });
+            }
+        }
+        let of_interest = self.images.iter().filter(|it| it.1.is_of_interest());
+        let digests = BTreeSet::from_iter(of_interest.map(|((_, digest), _)| *digest));
+        let mut found = Vec::new();
+        for (tag, mut records) in tags {
+            if records.iter().any(|it| digests.contains(&it.tag.digest)) {
+                records.sort_by_key(|it| Reverse((it.tag.confirmed_ms, it.tag.digest, it.kind)));
+                let reference = Reference::Tag(tag.clone());
+                let pull = self.on_any_new_node(|new| self.pull_tag(&reference, &records, new));
+                found.extend(pull.map(|pull| self.conclude(reference, &records, pull)));
+            }
+        }
+        for digest in &digests - &found.iter().filter_map(|it| it.digest).collect() {
+            let pull = self.on_any_new_node(|new| self.pull_digest(digest, new));
+            found.extend(pull.map(|pull| self.conclude(Reference::Digest(digest), &[], pull)));
+        }
         found
     }
 
-    fn is_valid(&self, until_ms: u64) -> bool {
-        until_ms > self.now_ms + EXPIRY_MARGIN_MS
-    }
-}
-
-impl MergedImage {
-    /// `answers` says whether the node would answer for the repository at all.
-    fn add(&mut self, image: &ImageStanding, answers: bool) {
-        self.is_open |= image.is_open && answers;
-        self.is_linked |= image.is_open && image.is_linked && answers;
-        self.is_blocked |= image.is_blocked;
-        self.is_in_use |= image.is_in_use;
-        self.preloaded += usize::from(image.is_preloaded);
-        self.has_link_anywhere |= image.is_linked;
-        for platform in &image.platforms {
-            let blobs = self.platforms.entry(platform.digest).or_default();
-            blobs.resize(blobs.len().max(platform.blobs), MergedBlob::default());
-            for (at, blob) in blobs.iter_mut().enumerate().take(platform.blobs) {
-                let (is_held, is_open) = (platform.held.has(at), answers && platform.open.has(at));
-                blob.holders += usize::from(is_held);
-                blob.givers += usize::from(is_held && is_open);
-                blob.is_open |= is_open;
+    fn on_any_new_node(
+        &self,
+        pull: impl Fn(NewNode) -> Option<PredictedPull>,
+    ) -> Option<PredictedPull> {
+        let pulls = self.new_nodes.iter().copied().filter_map(pull);
+        pulls.reduce(|mut one, other| {
+            if one.outcome.is_ok() != other.outcome.is_ok() {
+                one.outcome = Err(Obstacle::SettingsDiffer);
             }
+            one
+        })
+    }
+
+    /// `records` begins with the newest.
+    fn pull_tag(
+        &self,
+        tag: &Reference,
+        records: &[NodeRecord<'a>],
+        new: NewNode,
+    ) -> Option<PredictedPull> {
+        let is_import = |it: &&NodeRecord<'a>| it.kind == Imported && it.node.is_up;
+        if let Some(import) = records.iter().find(is_import) {
+            return Some(self.pull_image(Imported, import.tag.digest, new));
         }
-    }
-
-    fn blobs(&self) -> impl Iterator<Item = &MergedBlob> {
-        self.platforms.values().flatten()
-    }
-
-    fn is_whole(&self) -> bool {
-        !self.platforms.is_empty() && self.blobs().all(|blob| blob.holders > 0)
-    }
-
-    fn is_of_interest(&self) -> bool {
-        self.is_in_use || self.is_whole()
-    }
-}
-
-impl<'r, 'a> MergedRepository<'r, 'a> {
-    fn new(reports: &'r RepositoryReports<'a>) -> Self {
-        let all = || reports.standings.iter().map(|node| node.standing);
-        let mut merged = Self {
-            reports,
-            images: HashMap::new(),
-            withdrawn: HashMap::new(),
-            is_public: all().map(|it| it.public_ms).max() > all().map(|it| it.refused_ms).max(),
-            is_kept_on_node: all().any(|it| it.is_kept_on_node),
-            is_never_answered: all()
-                .filter(|it| it.kind == Private)
-                .all(|it| it.is_never_answered),
-            seeds_decide: reports.has_seeds && !all().any(|it| it.seeds_decline),
-        };
-        for node in &reports.standings {
-            let (standing, kind) = (node.standing, node.standing.kind);
-            let answers = reports.is_valid(standing.until_ms)
-                && (kind != Private || node.lists && !standing.is_never_answered);
-            for image in &standing.images {
-                merged
-                    .images
-                    .entry((kind, image.digest))
-                    .or_default()
-                    .add(image, answers);
+        let gap = match choose_tag(&self.claims(tag, records, new), new.trust) {
+            Ok(chosen) => {
+                let kind = if chosen.is_private { Private } else { Public };
+                return Some(self.pull_image(kind, chosen.digest, new));
             }
-            for (reference, at_ms) in &standing.withdrawn {
-                let known = merged.withdrawn.entry((kind, reference)).or_default();
-                *known = (*at_ms).max(*known);
-            }
-        }
-        merged
-    }
-
-    fn withdrawn_at(&self, kind: StandingKind, reference: &Reference) -> Option<u64> {
-        self.withdrawn.get(&(kind, reference)).copied()
-    }
-
-    fn has(&self, kind: StandingKind, digest: Digest) -> bool {
-        self.images.contains_key(&(kind, digest))
-    }
-
-    fn by_tag(&self, tag: &Tag, records: &[NodeTag<'a>]) -> Option<NameForecast<'a>> {
-        let of_kind = |kind| {
-            Vec::from_iter(
-                records
-                    .iter()
-                    .copied()
-                    .filter(|it| it.0.standing.kind == kind),
-            )
+            Err(gap) => gap,
         };
-        let (imported, private, public) = (of_kind(Imported), of_kind(Private), of_kind(Public));
-        let (reference, is_confirmed_private) = (
-            Reference::Tag(tag.clone()),
-            private.iter().any(|it| it.1.confirmed_ms > 0),
-        );
-        let is_answered_private = self.reports.is_listed_anywhere
-            && private.iter().any(|it| it.0.lists && it.1.confirmed_ms > 0)
-            && self.choose(&reference, &private, &public) != TagChoice::Public;
-        let is_gone = !self.is_public
-            || self.withdrawn_at(Public, &reference) >= newest(&public).map(|it| it.confirmed_ms);
-        let (kind, (digest, outcome)) = if let Some(import) = newest(&imported) {
-            (
-                Imported,
-                (import.digest, self.content(Imported, import.digest)),
-            )
-        } else if public.is_empty()
-            || is_answered_private
-            || is_gone && is_confirmed_private
-            || !self.is_public && !private.is_empty() && self.reports.is_listed_anywhere
-        {
-            (Private, self.private_tag(&reference, &private, &public)?)
-        } else if is_gone {
-            (
-                Public,
-                (newest(&public)?.digest, Err(OutageCause::Withdrawn)),
-            )
-        } else {
-            (Public, self.public_tag(&public)?)
+        let (kind, digest) = records.first().map(|it| (it.kind, it.tag.digest))?;
+        let obstacle = match gap {
+            TagGap::Withdrawn => Obstacle::Withdrawn,
+            TagGap::Unknown if self.withdrawn.contains_key(&(kind, tag)) => Obstacle::Withdrawn,
+            _ if let Some(closed) = self.closed(kind, new) => closed,
+            TagGap::Superseded => Obstacle::Superseded,
+            TagGap::Unvouched => Obstacle::Unvouched,
+            TagGap::Unknown if new.trust.ignores_mirrors => Obstacle::UnknownToSeeds,
+            TagGap::Unknown => Obstacle::Expired,
         };
-        let is_blocked = records.iter().any(|it| it.1.is_blocked);
-        let mut found = self.result(
-            reference,
+        Some(PredictedPull {
             kind,
             digest,
-            if is_blocked {
-                Err(OutageCause::Blocked)
-            } else {
-                outcome
-            },
-        );
-        found.is_deleted |=
-            kind == Private && !public.is_empty() && is_gone && !is_confirmed_private;
-        if kind == Public
-            && outcome == Err(OutageCause::Unconfirmed)
-            && self.chosen(Public, &public).is_none()
-        {
-            let is_valid = public.iter().any(|it| self.reports.is_valid(it.1.until_ms));
-            found.detail = Some(if is_valid {
-                CauseDetail::UnknownToSeeds
-            } else {
-                CauseDetail::Expired
-            });
+            outcome: Err(obstacle),
+        })
+    }
+
+    fn claims(
+        &self,
+        tag: &Reference,
+        records: &[NodeRecord<'a>],
+        new: NewNode,
+    ) -> Vec<(ClaimSource, TagClaim)> {
+        let is_asked_for = |kind| kind == Public || kind == Private && new.lists;
+        let mut claims = Vec::new();
+        for record in records {
+            let claim = record.claim(self.cluster.horizon_ms);
+            // Two nodes vouch as well as thousands, with which the choice would take seconds.
+            let alike = claims.iter().filter(|it| is_alike(it, &claim));
+            if record.node.is_up && is_asked_for(record.kind) && alike.count() < 2 {
+                claims.push(claim);
+            }
         }
-        found.is_in_use = records.iter().any(|it| self.is_in_use(it.1.digest));
-        Some(found)
-    }
-
-    /// What a new node would choose from the answers of the nodes that list the repository.
-    fn choose(
-        &self,
-        reference: &Reference,
-        private: &[NodeTag<'a>],
-        public: &[NodeTag<'a>],
-    ) -> TagChoice {
-        let answering = private
-            .iter()
-            .filter(|it| it.0.lists && self.reports.is_valid(it.1.until_ms));
-        let is_public = self.is_public
-            && (!public.is_empty() || self.withdrawn_at(Public, reference).is_some());
-        let public = public
-            .iter()
-            .filter(|it| it.0.lists && it.0.standing.public_ms > 0);
-        let claims = answering
-            .map(|it| TagClaim::of_record(it.1.digest, it.1.confirmed_ms, it.1.hides_public))
-            .chain(public.map(|it| TagClaim::PublicTag {
-                digest: it.1.digest,
-                at_ms: it.1.confirmed_ms,
-            }))
-            .chain(
-                self.withdrawn_at(Private, reference)
-                    .map(|at_ms| TagClaim::Withdrawn { at_ms }),
-            )
-            .chain(is_public.then_some(TagClaim::Public));
-        choose_tag(claims)
-    }
-
-    fn private_tag(
-        &self,
-        reference: &Reference,
-        records: &[NodeTag<'a>],
-        public: &[NodeTag<'a>],
-    ) -> Option<(Digest, Outcome)> {
-        let (last, closed) = (newest(records)?, self.closed());
-        let cause = match self.choose(reference, records, public) {
-            TagChoice::Confirmed { .. } if let Some(digest) = self.chosen(Private, records) => {
-                return Some((digest, self.content(Private, digest)));
-            }
-            TagChoice::Confirmed { digest, .. } | TagChoice::Named(digest) => {
-                return Some((digest, self.content(Private, digest)));
-            }
-            TagChoice::Withdrawn
-                if self.withdrawn_at(Private, reference) >= Some(last.confirmed_ms) =>
-            {
-                OutageCause::Withdrawn
-            }
-            TagChoice::Disputed => closed.unwrap_or(OutageCause::Disputed),
-            _ if records.iter().all(|it| !it.0.lists) => OutageCause::NotListed,
-            TagChoice::Public | TagChoice::Withdrawn | TagChoice::Unknown => {
-                closed.unwrap_or(OutageCause::Unconfirmed)
-            }
-        };
-        Some((last.digest, Err(cause)))
-    }
-
-    /// The record that a new node would be served while the registry is down.
-    fn chosen(&self, kind: StandingKind, records: &[NodeTag<'a>]) -> Option<Digest> {
-        let reports = self.reports;
-        let answering = records
-            .iter()
-            .filter(|(node, tag)| reports.is_valid(tag.until_ms) && (kind == Public || node.lists));
-        let claims = answering.map(|(node, tag)| {
-            let source = if node.is_seed && kind == Public {
-                ClaimSource::Seed
-            } else {
-                ClaimSource::Holder
-            };
-            RecordClaim::new(source, tag.digest, tag.confirmed_ms)
+        let withdrawn_ms = |kind| self.withdrawn.get(&(kind, tag)).copied();
+        let withdrawals = [
+            (withdrawn_ms(Public).max(self.refused_ms), false),
+            (withdrawn_ms(Private).filter(|_| new.lists), true),
+        ];
+        let withdrawals = withdrawals.into_iter().filter_map(|(at_ms, is_private)| {
+            at_ms.map(|at_ms| TagClaim::Withdrawal { at_ms, is_private })
         });
-        let mut evidence = TagEvidence {
-            trust: match (
-                kind == Public && self.seeds_decide,
-                reports.takes_tags_from_mirrors,
-            ) {
-                (false, _) => HolderTrust::Always,
-                (true, true) => HolderTrust::WhileDown,
-                (true, false) => HolderTrust::Never,
-            },
-            records: claims.collect(),
-            has_asked_holders: true,
-            earlier: Some(Vec::new()),
-            // Version 0.5.0 falls back to no earlier image.
-            is_down: Some(reports.takes_tags_from_mirrors),
-            ..TagEvidence::default()
-        };
-        loop {
-            match evidence.next_step() {
-                TagStep::Need(TagNeed::Image(record)) => {
-                    let state = match self.content(kind, record.digest) {
-                        Err(OutageCause::LayersMissing) => ImageState::Missing,
-                        Err(OutageCause::PartNotListed) if kind == Private => ImageState::Missing,
-                        Err(OutageCause::Withdrawn) => ImageState::Withdrawn,
-                        _ => ImageState::Held,
-                    };
-                    evidence.images.insert(record.digest, state);
-                }
-                TagStep::Newest(record) | TagStep::Earlier(record) => return Some(record.digest),
-                TagStep::Withdrawn => {
-                    return evidence
-                        .images
-                        .into_iter()
-                        .find(|it| it.1 == ImageState::Withdrawn)
-                        .map(|it| it.0);
-                }
-                TagStep::Need(_) | TagStep::Unknown => return None,
-            }
-        }
+        let records = claims.into_iter().map(|it| (it.0, TagClaim::Record(it.1)));
+        // A seed learns of a withdrawal soon after a mirror.
+        Vec::from_iter(records.chain(withdrawals.map(|it| (ClaimSource::Seed, it))))
     }
 
-    fn public_tag(&self, records: &[NodeTag<'a>]) -> Option<(Digest, Outcome)> {
-        let Some(digest) = self.chosen(Public, records) else {
-            let may_decline = self.seeds_decide
-                && !self.reports.seeds_know_registry
-                && records
-                    .iter()
-                    .any(|it| self.reports.is_valid(it.1.until_ms));
-            let cause = if may_decline {
-                OutageCause::SeedsMayDecline
-            } else {
-                OutageCause::Unconfirmed
-            };
-            return Some((newest(records)?.digest, Err(cause)));
-        };
-        // A node of version 0.5.0 asks only some holders, and those may all have an older record.
-        let may_be_asked = |it: &&NodeTag<'a>| {
-            !self.reports.takes_tags_from_mirrors
-                && records.len() > MAX_FOUND
-                && (it.0.is_seed || !self.seeds_decide)
-        };
-        let others = BTreeSet::from_iter(records.iter().filter(may_be_asked).map(|it| it.1.digest));
-        let outcome = self.content(Public, digest);
-        if others
-            .into_iter()
-            .any(|other| self.content(Public, other).is_err())
-        {
-            return Some((digest, outcome.and(Err(OutageCause::Unconfirmed))));
-        }
-        Some((digest, outcome))
-    }
-
-    fn by_digest(&self, digest: Digest) -> NameForecast<'a> {
+    fn pull_digest(&self, digest: Digest, new: NewNode) -> Option<PredictedPull> {
+        let has = |kind| self.images.contains_key(&(kind, digest));
         let kinds = if self.is_public {
             [Imported, Public, Private]
         } else {
             [Imported, Private, Public]
         };
-        let mut outcomes = kinds
-            .into_iter()
-            .filter(|kind| self.has(*kind, digest))
-            .map(|kind| (kind, self.content(kind, digest)));
-        let first = outcomes
-            .next()
-            .unwrap_or((Private, Err(OutageCause::LayersMissing)));
-        // A public manifest that is served leaves no occasion for the private rules.
-        let is_final =
-            first.1.is_ok() || first.0 == Public && self.images[&(Public, digest)].is_open;
-        let (kind, outcome) = outcomes
-            .find(|it| !is_final && it.1.is_ok())
-            .unwrap_or(first);
-        self.result(Reference::Digest(digest), kind, digest, outcome)
+        let kind = kinds.into_iter().find(|kind| has(*kind))?;
+        Some(self.pull_image(kind, digest, new))
     }
 
-    /// Why no private image of the repository would open on a new node.
-    fn closed(&self) -> Option<OutageCause> {
-        if self.is_kept_on_node {
-            Some(OutageCause::KeptOnNode)
-        } else if !self.reports.is_listed_anywhere {
-            Some(OutageCause::NotListed)
-        } else {
-            let is_partly_listed = !self.reports.is_listed_everywhere;
-            let unanswered = self.is_never_answered.then_some(OutageCause::Unconfirmed);
-            unanswered.or(is_partly_listed.then_some(OutageCause::PartlyListed))
-        }
-    }
-
-    /// The outcome of a pull by digest under one kind of rules.
-    fn content(&self, kind: StandingKind, digest: Digest) -> Outcome {
-        let (image, reference) = (self.images.get(&(kind, digest)), Reference::Digest(digest));
-        let is_withdrawn = |kind, digest: &Digest| {
-            self.withdrawn_at(kind, &Reference::Digest(*digest))
-                .is_some()
-        };
-        let is_outdated =
-            kind == Private && self.is_public && self.withdrawn_at(Public, &reference).is_some();
-        let closed = self.closed().filter(|_| kind == Private);
-        let Some(image) = image else {
-            return Err(closed.unwrap_or(OutageCause::LayersMissing));
-        };
-        let cause = if image.is_blocked {
-            OutageCause::Blocked
-        } else if kind == Public && !self.is_public
-            || is_outdated && !image.is_linked
-            || image
-                .platforms
-                .keys()
-                .chain([&digest])
-                .any(|it| is_withdrawn(kind, it))
-        {
-            OutageCause::Withdrawn
-        } else if let Some(closed) = closed {
-            closed
-        } else if !image.is_whole() {
-            OutageCause::LayersMissing
-        } else if image.is_open
-            && image
-                .blobs()
-                .all(|blob| blob.givers > 0 || kind == Public && blob.is_open)
-        {
-            let holders = |blob: &MergedBlob| {
-                if kind == Public {
-                    blob.holders
-                } else {
-                    blob.givers
-                }
+    fn pull_image(&self, kind: StandingKind, digest: Digest, new: NewNode) -> PredictedPull {
+        let image = self.images.get(&(kind, digest));
+        let is_withdrawn = |digest: &Digest| {
+            let has = |kind| {
+                self.withdrawn
+                    .contains_key(&(kind, &Reference::Digest(*digest)))
             };
-            return Ok(image.blobs().map(holders).min().unwrap_or(0));
-        } else if kind != Private {
-            OutageCause::Unconfirmed
-        } else if self
-            .reports
-            .standings
-            .iter()
-            .any(|it| it.lists && it.standing.kind == Private)
-        {
-            OutageCause::PartNotListed
-        } else {
-            OutageCause::NotListed
+            has(kind) || kind == Private && self.is_public && has(Public)
         };
-        Err(cause)
-    }
-
-    fn is_in_use(&self, digest: Digest) -> bool {
-        let mut images = [Imported, Private, Public]
-            .into_iter()
-            .filter_map(|kind| self.images.get(&(kind, digest)));
-        images.any(|image| image.is_in_use)
-    }
-
-    fn private_detail(&self, digest: Digest, outcome: Outcome) -> Option<CauseDetail> {
-        let was_refused = self
-            .reports
-            .standings
-            .iter()
-            .any(|it| it.standing.refused_ms > 0);
-        let unasked = self.images.get(&(Private, digest)).filter(|it| {
-            it.preloaded > 0 && !it.has_link_anywhere && !was_refused && !self.has(Public, digest)
-        });
-        match unasked {
-            Some(image) if image.preloaded == self.reports.mirrors && !image.is_blocked => {
-                Some(CauseDetail::Preloaded)
-            }
-            Some(_) if outcome == Err(OutageCause::NotListed) => Some(CauseDetail::Unasked),
-            _ => self.is_never_answered.then_some(CauseDetail::NeverAnswered),
+        let platforms = image.into_iter().flat_map(|it| it.platforms.keys());
+        let outcome = match image {
+            _ if platforms.chain([&digest]).any(is_withdrawn) => Err(Obstacle::Withdrawn),
+            _ if let Some(closed) = self.closed(kind, new) => Err(closed),
+            Some(image) if let Some(cover) = image.cover() => Ok(cover),
+            Some(image) if !image.is_whole() => Err(Obstacle::LayersMissing),
+            Some(_) if kind == Private => Err(Obstacle::PartNotListed),
+            Some(_) => Err(Obstacle::Expired),
+            None => Err(Obstacle::NotHeld),
+        };
+        PredictedPull {
+            kind,
+            digest,
+            outcome,
         }
     }
 
-    /// A silent node may hold what is missing, or know of a withdrawal or a newer tag.
-    fn result(
+    /// Why the new node would get no image of that kind from the repository.
+    fn closed(&self, kind: StandingKind, new: NewNode) -> Option<Obstacle> {
+        match (kind, self.holders_obstacle) {
+            (Public, _) if !self.is_public => Some(Obstacle::Withdrawn),
+            (Public | Imported, _) => None,
+            (Private, Some(Obstacle::KeptOnNode)) => Some(Obstacle::KeptOnNode),
+            (Private, _) if !new.lists => Some(Obstacle::NotListed),
+            (Private, obstacle) => obstacle,
+        }
+    }
+
+    /// Adds what holds for any name: blocks, preloaded images, and the nodes that are silent or down.
+    fn conclude(
         &self,
         reference: Reference,
-        kind: StandingKind,
-        digest: Digest,
-        outcome: Outcome,
+        records: &[NodeRecord<'a>],
+        pull: PredictedPull,
     ) -> NameForecast<'a> {
-        let reports = self.reports;
-        let has_say = match kind {
-            Imported => false,
-            Public
-                if self.seeds_decide
-                    && !reports.is_listed_anywhere
-                    && reports.standings.iter().any(|it| it.is_seed) =>
-            {
-                reports.has_silent_seed
-            }
-            Public | Private => reports.has_silent_node,
+        let (kind, digest) = (pull.kind, pull.digest);
+        let digests = BTreeSet::from_iter(records.iter().map(|it| it.tag.digest).chain([digest]));
+        let image = self.images.get(&(kind, digest));
+        let is_blocked = image.is_some_and(|it| it.is_blocked)
+            || records.iter().any(|it| it.node.is_up && it.tag.is_blocked);
+        // No registry has sent or refused such an image, which is therefore not known to be private.
+        let preloaded = image
+            .filter(|_| kind == Private && self.refused_ms.is_none())
+            .map_or(0, |it| it.preloaded);
+        let is_on_down_node =
+            image.is_some_and(|it| it.is_on_down_node) || records.iter().any(|it| !it.node.is_up);
+        let outcome = match pull.outcome {
+            _ if is_blocked => Err(Obstacle::Blocked),
+            _ if preloaded > 0 && preloaded == self.cluster.mirrors => Err(Obstacle::Preloaded),
+            Err(Obstacle::NotListed) if preloaded > 0 => Err(Obstacle::PartlyPreloaded),
+            Err(obstacle) if !obstacle.is_lack() => Err(obstacle),
+            Ok(_) if !self.cluster.finds_holders => Err(Obstacle::NoScheduler),
+            Ok(cover) if kind == Imported => Ok(cover),
+            _ if self.has_silent_node => Err(Obstacle::NodesSilent),
+            Err(_) if is_on_down_node => Err(Obstacle::HolderDown),
+            outcome => outcome,
+        };
+        let is_in_use = |digest| {
+            let images = [Imported, Private, Public].map(|kind| self.images.get(&(kind, digest)));
+            images.into_iter().flatten().any(|image| image.is_in_use)
         };
         NameForecast {
-            name: Some((reports.repository, reference)),
+            text: ImageName::new(self.repository.clone(), reference).to_string(),
+            repository: Some(self.repository),
             digest: Some(digest),
-            detail: self
-                .private_detail(digest, outcome)
-                .filter(|_| kind == Private),
-            has_seeds: reports.has_seeds,
             is_private: kind == Private || kind == Public && !self.is_public,
-            is_in_use: self.is_in_use(digest),
-            is_deleted: kind == Public && outcome == Err(OutageCause::Withdrawn),
-            outcome: match outcome {
-                Ok(_) if has_say => Err(OutageCause::NodesSilent),
-                Err(
-                    OutageCause::LayersMissing
-                    | OutageCause::Unconfirmed
-                    | OutageCause::PartNotListed
-                    | OutageCause::SeedsMayDecline,
-                ) if reports.has_silent_node => Err(OutageCause::NodesSilent),
-                outcome => outcome,
-            },
+            is_in_use: digests.into_iter().any(is_in_use),
+            is_deleted: kind == Public && outcome == Err(Obstacle::Withdrawn),
+            has_seeds: self.cluster.has_seeds,
+            outcome,
         }
     }
 }
 
-fn newest<'a>(records: &[NodeTag<'a>]) -> Option<&'a TagStanding> {
-    records
-        .iter()
-        .map(|it| it.1)
-        .max_by_key(|tag| (tag.confirmed_ms, tag.digest))
+impl NodeRecord<'_> {
+    fn claim(&self, horizon_ms: u64) -> (ClaimSource, ClaimedRecord) {
+        let source = if self.node.is_seed() {
+            ClaimSource::Seed
+        } else {
+            ClaimSource::Mirror
+        };
+        let record = ClaimedRecord {
+            digest: self.tag.digest,
+            pulled_ms: self.tag.confirmed_ms,
+            seen_ms: self.tag.confirmed_ms.max(self.tag.renewed_ms),
+            weight: match self.tag.vouches {
+                _ if self.tag.until_ms <= horizon_ms => RecordWeight::Expired,
+                true => RecordWeight::Vouching,
+                false => RecordWeight::Unvouched,
+            },
+            is_private: self.kind == Private,
+            hides_public: self.tag.hides_public,
+        };
+        (source, record)
+    }
+}
+
+/// Whether two claims differ only in their times.
+fn is_alike(one: &(ClaimSource, ClaimedRecord), other: &(ClaimSource, ClaimedRecord)) -> bool {
+    let timeless = |it: ClaimedRecord| (it.digest, it.weight, it.is_private, it.hides_public);
+    one.0 == other.0 && timeless(one.1) == timeless(other.1)
+}
+
+fn holders_obstacle(standings: &[NodeStanding<'_>]) -> Option<Obstacle> {
+    let private = || standings.iter().filter(|it| it.1.kind == Private);
+    if private().any(|it| it.1.is_kept_on_node) {
+        Some(Obstacle::KeptOnNode)
+    } else if private().all(|it| it.1.is_never_answered) {
+        Some(Obstacle::NeverAnswered)
+    } else {
+        let is_closed = private().all(|it| it.1.until_ms == 0);
+        is_closed.then_some(Obstacle::NotListed)
+    }
 }

@@ -1,4 +1,4 @@
-use darner_api::outage::OutageCause::*;
+use darner_api::outage::OutageCause::{self, *};
 use darner_proto::holdings::HeldBlobMask;
 use darner_proto::id::Role;
 use darner_proto::outage::report::StandingKind::{Imported, Private, Public};
@@ -19,6 +19,7 @@ fn holding(name: &str, kind: StandingKind, version: u64) -> RepositoryStanding {
     );
     let platform = PlatformStanding {
         digest,
+        name: "linux/amd64".to_owned(),
         blobs: 2,
         held: HeldBlobMask::default(),
         open: HeldBlobMask::default(),
@@ -29,14 +30,15 @@ fn holding(name: &str, kind: StandingKind, version: u64) -> RepositoryStanding {
             tag: name.reference.to_string().parse().unwrap(),
             digest,
             confirmed_ms: version,
+            renewed_ms: 0,
             until_ms: u64::MAX,
+            vouches: version > 0,
             is_blocked: false,
             hides_public: false,
         }],
         images: vec![ImageStanding {
             digest,
             is_open: true,
-            is_linked: true,
             is_blocked: false,
             is_in_use: true,
             is_preloaded: false,
@@ -64,6 +66,14 @@ fn withdrawal(kind: StandingKind, at_ms: u64) -> RepositoryStanding {
     }
 }
 
+/// An owner's record, without the image.
+fn record(version: u64) -> RepositoryStanding {
+    RepositoryStanding {
+        images: Vec::new(),
+        ..holding(APP, Public, version)
+    }
+}
+
 fn node(
     id: &str,
     pattern: Option<&str>,
@@ -79,19 +89,28 @@ fn node(
             id: id.parse().unwrap(),
         },
         cluster: "default".to_owned(),
+        is_up: true,
         has_scheduler: true,
         report: Some(Arc::new(OutageReport {
             open_in_outage: pattern.map(|it| it.parse().unwrap()).into_iter().collect(),
             repositories: repositories.into(),
             takes_tags_from_mirrors: true,
+            answers_claims: true,
             ..OutageReport::default()
         })),
     }
 }
 
-fn trusting_only_seeds(mut node: ForecastNode) -> ForecastNode {
-    Arc::make_mut(node.report.as_mut().unwrap()).takes_tags_from_mirrors = false;
+fn reporting(mut node: ForecastNode, change: impl FnOnce(&mut OutageReport)) -> ForecastNode {
+    change(Arc::make_mut(node.report.as_mut().unwrap()));
     node
+}
+
+fn down(node: ForecastNode) -> ForecastNode {
+    ForecastNode {
+        is_up: false,
+        ..node
+    }
 }
 
 fn silent(id: &str) -> ForecastNode {
@@ -141,8 +160,12 @@ fn a_private_image_needs_the_setting_on_a_holder_and_on_all_mirrors() {
         cause([node("a", all, image()), node("b", None, [])]),
         Some(PartlyListed)
     );
+    let closed = RepositoryStanding {
+        until_ms: 0,
+        ..holding(APP, Private, 1)
+    };
     assert_eq!(
-        cause([node("a", all, []), node("seed", None, image())]),
+        cause([node("a", all, []), node("seed", None, [closed])]),
         Some(NotListed)
     );
     let kept = RepositoryStanding {
@@ -176,25 +199,89 @@ fn layers_add_up_over_nodes_and_a_proof_elsewhere_opens_only_a_public_one() {
 }
 
 #[test]
-fn a_tag_is_judged_by_its_newest_whole_image() {
-    for kind in [Public, Private] {
-        let older = holding(APP, kind, 1);
-        let newer = with_blobs(holding(APP, kind, 2), [true, false], [true, false]);
-        let digest = older.images[0].digest.to_string();
-        let nodes = [node("a", Some("*"), [older]), node("b", Some("*"), [newer])];
-        let forecast = forecast(&question(nodes.clone()));
-        let items = Vec::from_iter(
-            forecast
-                .items
-                .iter()
-                .map(|it| (it.image == APP, it.digest == digest, it.cause)),
-        );
+fn a_tag_needs_two_mirrors_or_a_seed_unless_it_is_listed() {
+    let holder = |pattern| node("a", pattern, [holding(APP, Public, 1)]);
+    let alone = forecast(&question([holder(None)])).items.remove(0);
+    assert_eq!(
+        (alone.verdict, alone.cause),
+        (OutageVerdict::No, Some(Unvouched))
+    );
+    assert!(
+        alone
+            .remedy
+            .unwrap()
+            .contains("\"r.test/team/app\" to [registry] open_in_outage")
+    );
+    assert_eq!(cause([holder(None), node("b", None, [record(1)])]), None);
+    assert_eq!(cause([holder(None), node("seed", None, [record(1)])]), None);
+    assert_eq!(cause([holder(Some("r.test/team/*"))]), None);
+    let assuming = reporting(holder(None), |it| {
+        it.assume_down.push("r.test".parse().unwrap())
+    });
+    assert_eq!(cause([assuming]), None);
+
+    let (mut on_one_word, mut expired) = (record(1), record(1));
+    on_one_word.tags[0].vouches = false;
+    expired.tags[0].until_ms = NOW_MS;
+    for second in [on_one_word, expired] {
         assert_eq!(
-            items,
-            [(true, true, None), (false, false, Some(LayersMissing))]
+            cause([holder(None), node("seed", None, [second])]),
+            Some(Unvouched)
         );
-        assert_eq!(cause(nodes.map(trusting_only_seeds)), Some(LayersMissing));
     }
+    assert_eq!(cause([node("a", None, [holding(APP, Imported, 1)])]), None);
+}
+
+#[test]
+fn a_tag_never_steps_back_to_an_earlier_image() {
+    let older = |id| node(id, None, [holding(APP, Public, 1)]);
+    for (id, expected) in [("c", Disputed), ("seed", LayersMissing)] {
+        let nodes = [older("a"), older("b"), node(id, None, [record(2)])];
+        let items = forecast(&question(nodes)).items;
+        let items = Vec::from_iter(items.iter().map(|it| (it.image == APP, it.cause)));
+        assert_eq!(items, [(true, Some(expected)), (false, None)]);
+    }
+}
+
+#[test]
+fn a_yes_names_only_the_platforms_that_the_nodes_hold() {
+    let platforms = |nodes: &[ForecastNode]| forecast(&question(nodes)).items.remove(0).platforms;
+    let (seed, mut arm) = (
+        node("seed", None, [holding(APP, Public, 1)]),
+        holding(APP, Public, 1),
+    );
+    let platform = &mut arm.images[0].platforms[0];
+    (platform.digest, platform.name) = (Digest::sha256(b"arm"), "linux/arm64".to_owned());
+    let beside = |other| platforms(&[seed.clone(), other]);
+    assert_eq!(beside(node("a", None, [])), ["linux/amd64"]);
+    assert_eq!(
+        beside(node("a", None, [arm.clone()])),
+        ["linux/amd64", "linux/arm64"]
+    );
+    assert_eq!(
+        beside(down(node("a", None, [arm.clone()]))),
+        ["linux/amd64"]
+    );
+    assert!(beside(node("a", None, [with_blobs(arm, [true, false], [true; 2])])).is_empty());
+}
+
+#[test]
+fn a_node_that_is_down_keeps_its_images_in_the_list_and_covers_nothing() {
+    let holder = |id| node(id, None, [holding(APP, Public, 1)]);
+    for other in [
+        node("b", None, []),
+        node("seed", None, [record(1)]),
+        holder("b"),
+    ] {
+        assert_eq!(cause([down(holder("a")), other]), Some(HolderDown));
+    }
+    assert_eq!(cause([down(holder("a")), holder("seed")]), None);
+
+    let unheard = forecast(&question([down(silent("a")), holder("seed")]));
+    assert_eq!(
+        (unheard.pullable, unheard.verdict),
+        (1, OutageVerdict::Unknown)
+    );
 }
 
 #[test]
@@ -205,7 +292,7 @@ fn an_image_that_has_bypassed_the_mirrors_counts_unless_they_hold_it() {
     });
     let forecast = forecast(&ForecastQuestion {
         bypassed: bypassed.into(),
-        ..question([node("a", None, [holding(APP, Public, 1)])])
+        ..question([node("seed", None, [holding(APP, Public, 1)])])
     });
     assert_eq!(forecast.summary, "1 of 2 images would still pull");
     assert!(
@@ -249,38 +336,31 @@ fn a_tag_that_has_become_public_is_judged_by_its_public_image() {
 }
 
 #[test]
-fn a_public_tag_needs_a_valid_record_at_a_seed_if_only_seeds_are_trusted() {
-    let holder = || node("a", None, [holding(APP, Public, 1)]);
-    assert_eq!(cause([holder(), node("seed", None, [])]), None);
-    let (mirror, seed) = (
-        || trusting_only_seeds(holder()),
-        |standing| node("seed", None, [standing]),
-    );
-    assert_eq!(cause([mirror(), seed(holding(APP, Public, 1))]), None);
+fn a_public_tag_needs_a_seed_if_only_seeds_are_trusted() {
+    let strict = |id, standing| {
+        reporting(node(id, None, [standing]), |it| {
+            it.takes_tags_from_mirrors = false
+        })
+    };
+    let (held, seed) = (|| holding(APP, Public, 1), || node("seed", None, []));
     assert_eq!(
-        cause([mirror(), seed(holding("r.test/other:1", Public, 1))]),
+        cause([strict("a", held()), strict("b", held()), seed()]),
         Some(Unconfirmed)
     );
     assert_eq!(
-        cause([mirror(), node("seed", None, [])]),
-        Some(SeedsMayDecline)
+        cause([strict("a", held()), node("b", None, [held()]), seed()]),
+        Some(PartlyListed)
     );
-    let mut expired = holding(APP, Public, 1);
-    expired.tags[0].until_ms = NOW_MS;
-    assert_eq!(cause([mirror(), seed(expired)]), Some(Unconfirmed));
-    let declined = RepositoryStanding {
-        seeds_decline: true,
-        ..holding(APP, Public, 1)
-    };
     assert_eq!(
-        cause([node("a", None, [declined]), node("seed", None, [])]),
+        cause([strict("a", record(2)), node("seed", None, [held()])]),
         None
     );
+    let declined = RepositoryStanding {
+        seeds_decline: true,
+        ..held()
+    };
     assert_eq!(
-        cause([
-            node("a", None, [holding(APP, Imported, 1)]),
-            node("seed", None, [])
-        ]),
+        cause([strict("a", declined), strict("b", held()), seed()]),
         None
     );
 }
@@ -300,6 +380,15 @@ fn a_later_withdrawal_on_any_node_wins_and_a_public_one_is_warned_of() {
             kind == Public
         );
     }
+    let mut renewed = holding(APP, Public, 5);
+    renewed.tags[0].renewed_ms = 7;
+    assert_eq!(
+        cause([
+            node("seed", None, [renewed]),
+            node("b", None, [withdrawal(Public, 6)])
+        ]),
+        None
+    );
     let refused = RepositoryStanding {
         refused_ms: 101,
         ..withdrawal(Public, 0)
@@ -314,55 +403,32 @@ fn a_later_withdrawal_on_any_node_wins_and_a_public_one_is_warned_of() {
 }
 
 #[test]
-fn a_silent_node_with_a_say_makes_the_verdict_unknown() {
+fn a_silent_node_or_one_of_0_6_0_makes_the_verdict_unknown() {
     let public = |id| node(id, None, [holding(APP, Public, 1)]);
-    assert_eq!(cause([public("a"), silent("b")]), Some(NodesSilent));
-    assert_eq!(
-        cause([public("seed-1"), silent("seed-2")]),
-        Some(NodesSilent)
-    );
-    assert_eq!(
-        cause([
-            node("a", Some("*"), [holding(APP, Private, 1)]),
-            silent("b")
-        ]),
-        Some(NodesSilent)
-    );
-    assert_eq!(
-        cause([ForecastNode {
-            has_scheduler: false,
-            ..public("a")
-        }]),
-        Some(NoScheduler)
-    );
-    let mut truncated = node("b", None, []);
-    Arc::make_mut(truncated.report.as_mut().unwrap()).is_truncated = true;
-    assert_eq!(cause([public("a"), truncated]), Some(NodesSilent));
-
-    let beside_old_mirror = forecast(&question([public("seed"), silent("b")]));
-    assert_eq!(
-        (beside_old_mirror.pullable, beside_old_mirror.verdict),
-        (1, OutageVerdict::Unknown)
-    );
-    assert_eq!(
-        warning_kinds(&beside_old_mirror),
-        ["one_holder", "nodes_silent"]
-    );
+    let truncated = |node| reporting(node, |it| it.is_truncated = true);
+    let old = reporting(public("b"), |it| it.answers_claims = false);
+    for other in [silent("b"), truncated(node("b", None, [])), old] {
+        assert_eq!(cause([public("seed"), other.clone()]), Some(NodesSilent));
+        let forecast = forecast(&question([public("a"), other]));
+        assert_eq!(forecast.verdict, OutageVerdict::Unknown);
+        assert_eq!(warning_kinds(&forecast), ["nodes_silent"]);
+    }
+    assert_eq!(cause([public("a"), truncated(public("b"))]), None);
 }
 
 #[test]
-fn gossip_finds_holders_in_place_of_a_scheduler() {
-    let mut holder = node("a", None, [holding(APP, Public, 1)]);
+fn holders_are_found_by_a_scheduler_or_by_gossip() {
+    let mut holder = node("seed", None, [holding(APP, Public, 1)]);
     holder.has_scheduler = false;
-    Arc::make_mut(holder.report.as_mut().unwrap()).has_gossip = true;
-    assert_eq!(cause([holder]), None);
+    assert_eq!(cause([holder.clone()]), Some(NoScheduler));
+    assert_eq!(cause([reporting(holder, |it| it.has_gossip = true)]), None);
 }
 
 #[test]
 fn an_image_that_all_nodes_have_from_no_registry_has_no_verdict() {
     const PAUSE: &str = "r.test/pause:v1";
     let mut pause = holding(PAUSE, Private, 1);
-    (pause.images[0].is_preloaded, pause.images[0].is_linked) = (true, false);
+    pause.images[0].is_preloaded = true;
     let with =
         |id, pause: &RepositoryStanding| node(id, None, [holding(APP, Public, 1), pause.clone()]);
     let everywhere = forecast(&question([with("a", &pause), with("b", &pause)]));
@@ -412,10 +478,10 @@ fn another_cluster_covers_no_image() {
     let evicted = with_blobs(holding(APP, Public, 1), [true, false], [true; 2]);
     let other = ForecastNode {
         cluster: "other".to_owned(),
-        ..node("b", None, [holding(APP, Public, 1)])
+        ..node("seed-b", None, [holding(APP, Public, 1)])
     };
     assert_eq!(
-        cause([node("a", None, [evicted]), other]),
+        cause([node("seed-a", None, [evicted]), other]),
         Some(LayersMissing)
     );
 }
@@ -433,7 +499,7 @@ fn a_name_with_a_tag_matches_exactly_and_viewers_get_no_private_name() {
             name: Some(name.to_owned()),
             visibility,
             mirror_image,
-            ..question([node("a", None, images.clone())])
+            ..question([node("seed", None, images.clone())])
         })
     };
     for (name, images) in [
@@ -441,6 +507,8 @@ fn a_name_with_a_tag_matches_exactly_and_viewers_get_no_private_name() {
         ("app:v10", 1),
         ("pp:v10", 0),
         ("team/app:", 1),
+        ("s.test:5000/bank:v1", 1),
+        ("test/te", 1),
         ("s.test:5000/*", 1),
         ("s.test:5000/bank/*", 0),
         (".test", 2),

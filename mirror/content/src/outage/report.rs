@@ -7,7 +7,7 @@ use std::sync::Arc;
 use darner_mirror_store::{ContentStore, RepositoryRecords, TagRecord};
 use darner_mirror_upstream::{referrers_subject, serves_models};
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{HeldBlobMask, MAX_RUNTIME_IMAGES};
+use darner_proto::holdings::{HeldBlobMask, ImageFacts, MAX_RUNTIME_IMAGES};
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::outage::report::{
@@ -43,6 +43,15 @@ struct KnownNames {
     withdrawn: Vec<(Reference, u64)>,
     /// Its position among the most recently used repositories.
     rank: Option<usize>,
+}
+
+/// The image of one platform.
+struct HeldPlatform<'a> {
+    image: &'a ImageFacts,
+    /// Empty unless an index names the platform.
+    name: String,
+    /// The manifests from the root to this one.
+    path: Vec<Digest>,
 }
 
 type NamesByRepository = HashMap<Repository, KnownNames>;
@@ -84,9 +93,11 @@ impl ContentService {
         }
         standings.sort_by_key(|(order, _)| *order);
         let repositories = Vec::from_iter(standings.into_iter().map(|(_, standing)| standing));
-        let open_in_outage = self.0.outage.0.entries.borrow().open_in_outage.clone();
+        let entries = self.0.outage.0.entries.borrow().clone();
         let mut report = OutageReport {
-            open_in_outage,
+            open_in_outage: entries.open_in_outage,
+            assume_down: entries.assume_down,
+            answers_claims: true,
             has_gossip: self.0.outage.0.has_gossip,
             unnamed: scan.unnamed(&repositories),
             repositories,
@@ -194,18 +205,14 @@ impl ReportScan<'_> {
                     && self.recorded_registries.contains(&repository.registry);
                 standing.is_never_answered =
                     !is_relayed && upstream.is_none_or(|it| !self.service.is_answered_by(&it));
+                if standing.is_never_answered || !self.service.opens_in_outage(&repository) {
+                    standing.until_ms = 0;
+                }
             }
             StandingKind::Imported => {}
         }
         for (tag, record) in &names.tags {
             let until_ms = match kind {
-                // A mirror answers only with the manifest, and a seed fetches that from its holders.
-                StandingKind::Public
-                    if swarm.me().role != Role::Seed
-                        && !self.opens_manifest(&standing, &record.digest) =>
-                {
-                    0
-                }
                 StandingKind::Public => resolver.served_until_ms(&repository, Some((tag, record))),
                 StandingKind::Private
                     if self
@@ -215,13 +222,20 @@ impl ReportScan<'_> {
                 {
                     0
                 }
-                StandingKind::Private | StandingKind::Imported => u64::MAX,
+                StandingKind::Private | StandingKind::Imported => standing.until_ms,
             };
             standing.tags.push(TagStanding {
                 tag: tag.clone(),
                 digest: record.digest,
                 confirmed_ms: record.checked_ms,
+                renewed_ms: match kind {
+                    StandingKind::Public => {
+                        self.public.tag_renewed_at(&repository, tag).unwrap_or(0)
+                    }
+                    StandingKind::Private | StandingKind::Imported => 0,
+                },
                 until_ms,
+                vouches: record.checked_ms > 0,
                 is_blocked: service.blocked.tag(&repository, tag),
                 hides_public: kind == StandingKind::Private
                     && self
@@ -269,56 +283,47 @@ impl ReportScan<'_> {
         roots
     }
 
-    /// The manifests of the runnable images below `digest` whose configs this node has. Each comes with the indexes above it.
-    fn platforms(
-        &self,
-        digest: Digest,
-        above: &[Digest],
-        found: &mut BTreeMap<Digest, Vec<Digest>>,
-    ) {
+    /// The runnable images at or below `digest` of which this node has more than the manifest. `above` leads from the root to it.
+    fn platforms(&self, digest: Digest, name: String, above: &[Digest]) -> Vec<HeldPlatform<'_>> {
+        let path = [above, &[digest]].concat();
         match self.manifest(&digest) {
             Some(HeldManifest::Image(image)) => {
-                let is_here = |blob: &Digest| self.is_held(StandingKind::Private, blob);
                 let config = image.blobs.iter().find(|blob| blob.config);
-                if config
-                    .into_iter()
-                    .chain(image.blobs.last())
-                    .any(|blob| is_here(&blob.digest))
-                {
-                    found.insert(digest, above.to_vec());
-                }
+                let mut ends = config.into_iter().chain(image.blobs.last());
+                let is_begun = ends.any(|blob| self.is_held(StandingKind::Private, &blob.digest));
+                Vec::from_iter(is_begun.then_some(HeldPlatform { image, name, path }))
             }
-            Some(HeldManifest::Index(entries)) if above.len() + 1 < MAX_DEPTH => {
-                let runnable = entries.iter().filter(|(_, platform)| {
-                    platform
-                        .as_ref()
-                        .is_none_or(|it| it.to_string() != ATTESTATION_PLATFORM)
-                });
-                for child in BTreeSet::from_iter(runnable.map(|entry| entry.0)) {
-                    self.platforms(child, &[above, &[digest]].concat(), found);
+            Some(HeldManifest::Index(entries)) if path.len() < MAX_DEPTH => {
+                let mut children = BTreeMap::new();
+                for (child, platform) in entries {
+                    let name = platform.as_ref().map(ToString::to_string);
+                    children.entry(*child).or_insert(name.unwrap_or_default());
                 }
+                children.retain(|_, name| name != ATTESTATION_PLATFORM);
+                let below = |(child, name)| self.platforms(child, name, &path);
+                children.into_iter().flat_map(below).collect()
             }
-            _ => {}
+            _ => Vec::new(),
         }
     }
 
     fn image(&self, standing: &RepositoryStanding, root: Digest) -> ImageStanding {
-        let (service, mut found, mut platforms) = (self.service, BTreeMap::new(), Vec::new());
-        self.platforms(root, &[], &mut found);
-        let mut is_blocked =
-            service.is_repository_blocked(&standing.repository) || service.is_blocked(&root);
-        for (digest, above) in found {
-            let Some(HeldManifest::Image(image)) = self.manifest(&digest) else {
-                continue;
-            };
+        let (service, mut platforms) = (self.service, Vec::new());
+        let mut is_blocked = service.is_repository_blocked(&standing.repository);
+        for HeldPlatform { image, name, path } in self.platforms(root, String::new(), &[]) {
             let is_open =
-                above.iter().skip(1).chain([&digest]).all(|it| {
-                    self.opens_manifest(standing, it) && !self.is_withdrawn(standing, it)
-                });
+                |it| self.opens_manifest(standing, it) && !self.is_withdrawn(standing, it);
+            // Another node may give out the index.
+            let is_open = path.iter().skip(usize::from(path.len() > 1)).all(is_open);
             let blobs = || image.blobs.iter().map(|blob| &blob.digest);
-            is_blocked |= blobs().chain([&digest]).any(|it| service.is_blocked(it));
+            is_blocked |= blobs().chain(&path).any(|it| service.is_blocked(it));
             platforms.push(PlatformStanding {
-                digest,
+                digest: image.digest,
+                name: if name.is_empty() {
+                    image.platform.clone()
+                } else {
+                    name
+                },
                 blobs: image.blobs.len(),
                 held: HeldBlobMask::of(blobs().map(|blob| self.is_held(standing.kind, blob))),
                 open: HeldBlobMask::of(
@@ -334,8 +339,7 @@ impl ReportScan<'_> {
         ImageStanding {
             digest: root,
             is_open: self.opens_manifest(standing, &root),
-            is_linked: self.links(&root).any(|it| *it == standing.repository),
-            is_blocked,
+            is_blocked: is_blocked || service.is_blocked(&root),
             is_preloaded: self.runtime.has(&root)
                 && self.runtime.labels(&root).is_empty()
                 && self.links(&root).next().is_none(),
@@ -409,9 +413,8 @@ impl ReportScan<'_> {
             .flat_map(|it| it.platforms.iter().map(|it| it.digest))
             .collect();
         let is_unnamed = |root: &Digest| {
-            let mut platforms = BTreeMap::new();
-            self.platforms(*root, &[], &mut platforms);
-            platforms.keys().any(|it| !known.contains(it))
+            let platforms = self.platforms(*root, String::new(), &[]);
+            platforms.iter().any(|it| !known.contains(&it.image.digest))
         };
         let roots = self.roots(self.runtime.manifests.keys());
         roots

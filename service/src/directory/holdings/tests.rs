@@ -108,7 +108,7 @@ fn image_contents_are_reported_on_request_and_on_change() {
     let asks = HoldingsReply {
         needs_full_report: false,
         unknown: vec![key(1).digest],
-        takes_changes: false,
+        takes_changes: true,
     };
     reporter.answered(first, &asks, Duration::ZERO);
     let reports = report_all(&mut reporter, &now, &HoldingsReply::default());
@@ -121,7 +121,7 @@ fn image_contents_are_reported_on_request_and_on_change() {
     let stranger = HoldingsReply {
         needs_full_report: false,
         unknown: vec![key(9).digest],
-        takes_changes: false,
+        takes_changes: true,
     };
     now.left_off = 1;
     assert_eq!(report_all(&mut reporter, &now, &stranger).len(), 1);
@@ -152,7 +152,7 @@ fn a_manager_that_lost_reports_gets_a_full_report() {
     let again = HoldingsReply {
         needs_full_report: true,
         unknown: Vec::new(),
-        takes_changes: false,
+        takes_changes: true,
     };
     reporter.answered(part, &again, Duration::ZERO);
     let reports = report_all(&mut reporter, &more, &HoldingsReply::default());
@@ -180,7 +180,6 @@ fn a_list_that_fills_its_last_part_ends_with_an_empty_one() {
 #[derive(Default)]
 struct LinkedManager {
     bytes_per_second: usize,
-    takes_changes: bool,
     outage: OutageReport,
     runtime: RuntimeImages,
 }
@@ -202,24 +201,13 @@ impl LinkedManager {
                 reporter.outage.failed();
                 continue;
             }
-            let taken = report.clone();
-            self.outage = taken.outage.as_deref().unwrap_or(&self.outage).clone();
-            self.runtime = taken.runtime.unwrap_or(self.runtime.clone());
-            if self.takes_changes {
-                taken
-                    .outage_changes
-                    .into_iter()
-                    .for_each(|it| self.outage.apply(it));
-                taken
-                    .runtime_changes
-                    .into_iter()
-                    .for_each(|it| self.runtime.apply(it));
+            if let Some(changes) = report.outage_changes.clone() {
+                self.outage.apply(changes);
             }
-            let reply = HoldingsReply {
-                takes_changes: self.takes_changes,
-                ..HoldingsReply::default()
-            };
-            reporter.answered(report, &reply, took);
+            if let Some(changes) = report.runtime_changes.clone() {
+                self.runtime.apply(changes);
+            }
+            reporter.answered(report, &HoldingsReply::default(), took);
         }
         times
     }
@@ -253,7 +241,6 @@ fn no_part_holds_up_a_keep_alive_and_a_pull_costs_only_its_change() {
         let mut reporter = HoldingsReporter::default();
         let mut manager = LinkedManager {
             bytes_per_second,
-            takes_changes: true,
             ..LinkedManager::default()
         };
         let now = large_node(&mut reporter, 10_000);
@@ -268,26 +255,5 @@ fn no_part_holds_up_a_keep_alive_and_a_pull_costs_only_its_change() {
         assert!(times.len() == 1 && times[0].as_secs() < 1, "{times:?}");
         assert!(manager.outage == *now.outage);
         assert_eq!(manager.runtime.changes_to(&reporter.runtime), None);
-    }
-}
-
-#[test]
-fn a_manager_of_0_5_0_gets_the_whole_report_or_as_much_as_its_link_allows() {
-    let mut reporter = HoldingsReporter::default();
-    let mut manager = LinkedManager::default();
-    for (repositories, bytes_per_second, is_whole) in [
-        (600, 50_000, true),
-        (601, 12_000, false),
-        (602, 12_000, false),
-        (603, 1_000_000, true),
-    ] {
-        manager.bytes_per_second = bytes_per_second;
-        let now = large_node(&mut reporter, repositories);
-        let times = manager.receive(&mut reporter, &now);
-        let lost = times.iter().filter(|it| it.as_secs() >= 5).count();
-        assert_eq!(lost, usize::from(repositories == 601), "{times:?}");
-        assert_eq!(manager.outage == *now.outage, is_whole, "{repositories}");
-        assert_eq!(manager.outage.is_truncated, !is_whole);
-        assert_eq!(manager.runtime, reporter.runtime);
     }
 }
