@@ -2,11 +2,12 @@
 //!
 //! | module | its job |
 //! |---|---|
-//! | [`records`] | which record of a tag is served, for a pull and for the forecast alike |
+//! | [`choice`] | which record of a tag is served, for a pull and for the forecast alike |
+//! | [`claims`] | what a node tells another about a name |
 //! | [`knowledge`] | what a node knows of a registry as a whole |
 //! | [`scope`] | the private repositories that a node lists in `open_in_outage` |
 //! | [`answer`] | what one node gives another of those |
-//! | [`tags`] | whether a listed tag stands for a private image at all |
+
 //! | [`report`] | what a node tells the manager for the forecast |
 
 pub mod answer;
@@ -15,7 +16,6 @@ pub mod choice;
 pub mod claims;
 pub mod entries;
 pub mod knowledge;
-pub mod records;
+
 pub mod report;
 pub mod scope;
-pub mod tags;

@@ -105,15 +105,12 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         attempts: None,
     };
     let found = ResolveReply::Found(Resolved {
-        outage: Some(darner_proto::peer::FailureCause::Status(503)),
-        renewed_age_ms: Some(7),
         digest,
         media_type: "a/b".to_owned(),
         size: 1,
         age_ms: 1,
         public_ms: 2,
         stale: false,
-        fresh_by_default: true,
         unchallenged: true,
         content: b"x".to_vec(),
     });
@@ -121,7 +118,6 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         failure: darner_proto::peer::FailureCause::Status(503).into(),
         backoff: Duration::from_secs(1),
         withdrawal: Some(darner_proto::peer::Withdrawal {
-            moved_to: Some(Digest::sha256(b"moved")),
             whole_repository: true,
             age_ms: 3,
         }),

@@ -170,11 +170,10 @@ impl<K: Hash + Eq, T: Clone> Drop for FlightGuard<K, T> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::future::join_all;
+
     use tokio::time::sleep;
 
     use super::*;
-    use crate::names::tests::budget;
 
     const PACING: Duration = Duration::from_millis(100);
 
@@ -190,7 +189,7 @@ mod tests {
                 began
             };
             flights
-                .join((1, Instant::now()), PACING, &budget(), |_| lookup)
+                .join(1, Some(Instant::now()), PACING, lookup.boxed())
                 .await
         });
         let beginnings = join_all(callers).await;
@@ -218,17 +217,17 @@ mod tests {
             sleep(DETACHED_TIMEOUT / 2).await;
             7
         };
-        drop(flights.join((1, arrival), PACING, &budget(), |_| slow));
+        drop(flights.join(1, Some(arrival), PACING, slow.boxed()));
         sleep(PACING).await;
         assert!(flights.running_before(&1, arrival).is_none());
         assert!(flights.running_before(&1, Instant::now()).is_some());
         assert_eq!(
             flights
-                .join((1, arrival), PACING, &budget(), |_| async { 8 })
+                .join(1, Some(arrival), PACING, async { 8 }.boxed())
                 .await,
             7
         );
-        drop(flights.join((1, arrival), PACING, &budget(), |_| std::future::pending()));
+        drop(flights.join(1, Some(arrival), PACING, std::future::pending().boxed()));
         sleep(DETACHED_TIMEOUT + Duration::from_secs(1)).await;
         assert!(flights.live.lock().flights.is_empty());
     }

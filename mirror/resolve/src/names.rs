@@ -34,7 +34,7 @@ mod registry;
 mod renewal;
 mod search;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 mod withdrawals;
 

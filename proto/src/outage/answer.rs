@@ -125,17 +125,9 @@ mod tests {
 
     use super::*;
 
-    fn answers() -> [OutageAnswer; 8] {
-        let digest = Digest::sha256(b"a");
+    fn answers() -> [OutageAnswer; 5] {
         [
-            OutageAnswer::Confirmed {
-                digest,
-                age_ms: 1,
-                hides_public: true,
-            },
-            OutageAnswer::PublicTag { digest, age_ms: 1 },
-            OutageAnswer::Named(digest),
-            OutageAnswer::Withdrawn { age_ms: 0 },
+            OutageAnswer::Withdrawn,
             OutageAnswer::Public,
             OutageAnswer::Content {
                 media_type: "a/b".into(),
@@ -159,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_answer_survives_the_wire_and_a_damaged_one_is_refused_or_valid(kind in 0..8usize, at: usize, byte: u8) {
+        fn an_answer_survives_the_wire_and_a_damaged_one_is_refused_or_valid(kind in 0..5usize, at: usize, byte: u8) {
             let answer = answers()[kind].clone();
             let mut bytes = wire::OutageAnswer::from(answer.clone()).encode_to_vec();
             prop_assert_eq!(parse(&bytes), Some(answer));

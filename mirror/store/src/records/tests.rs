@@ -239,15 +239,16 @@ fn a_tag_of_an_earlier_version_opens_and_its_renewal_lasts_until_the_tag_moves()
 }
 
 #[test]
-fn a_tag_of_an_earlier_version_has_no_earlier_record_until_it_gets_one() {
+fn a_stored_tag_vouches_unless_it_is_marked() {
     let tag: Tag = "v1".parse().unwrap();
     let record = |number| TagRecord {
         digest: blob(number),
         checked_ms: 1,
     };
-    // As 0.5.0 writes it after a renewal.
+    // As 0.6.0 writes it after a renewal, with the tag's previous record.
     let mut old = with_protection(record(2).encode(), true);
     old.extend(7_u64.to_be_bytes());
+old.extend(record(1).encode());
     let mut changes = vec![IndexChange::set(
         IndexTable::Tags,
         tag_key(&repository(0), &tag),
@@ -259,12 +260,13 @@ fn a_tag_of_an_earlier_version_has_no_earlier_record_until_it_gets_one() {
         (
             aged.record.digest,
             aged.renewed_ms,
-            aged.earlier.as_ref().map(|it| it.digest),
+            records.tag_vouches(&repository(0), &tag),
         )
     };
-    assert_eq!(reopened(&changes), (blob(2), 7, None));
+    assert_eq!(reopened(&changes), (blob(2), 7, true));
     let mut records = StoreRecords::load(&index(&changes));
-    changes.extend(records.set_earlier(&repository(0), &tag, record(1)));
+    changes.extend(records.mark_unvouched(&repository(0), &tag));
+assert_eq!(reopened(&changes), (blob(2), 7, false));
     changes.extend(records.set_tag(&repository(0), &tag, &record(2), 8));
-    assert_eq!(reopened(&changes), (blob(2), 7, Some(blob(1))));
+    assert_eq!(reopened(&changes), (blob(2), 7, true));
 }

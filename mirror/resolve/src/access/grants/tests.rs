@@ -9,7 +9,7 @@ use crate::lifetimes::GRANT_LIFETIME;
 #[derive(Debug, Clone, Copy)]
 enum Response {
     /// To a `HEAD`.
-    Named,
+    Named(u8),
     Sent(u8),
     Refused,
 }
@@ -54,22 +54,28 @@ fn compare(grants: &Grants, history: &[Exchange], now: Duration, credential: u8,
     let ends = of_content.map(|one| one.at + one.life.min(GRANT_LIFETIME));
     let left = ends.filter(|ends| now < *ends).map(|ends| ends - now);
     assert_eq!(grants.left(now, key(credential), digest(content)), left);
-    for (is_head, has_public_content, success) in [
-        (true, false, last(history, credential, |_| true)),
-        (
-            false,
-            false,
-            last(history, credential, |one| matches!(one, Response::Sent(_))),
-        ),
-        (true, true, of_content),
-        (false, true, of_content),
+    let is_recent = |success: Option<&Exchange>| {
+        success.is_some_and(|one| now < one.at + OUTAGE_GRANT_LIFETIME)
+    };
+    let was_resolved = is_recent(last(
+        history,
+        credential,
+        |one| matches!(one, Response::Named(it) | Response::Sent(it) if it == content),
+    ));
+    let has_read = is_recent(last(history, credential, |one| {
+        matches!(one, Response::Sent(_))
+    }));
+    for (is_head, has_public_content, expected) in [
+        (true, false, was_resolved),
+        (false, false, was_resolved && has_read),
+        (true, true, is_recent(of_content)),
+        (false, true, is_recent(of_content)),
     ] {
         let request = OutageRequest {
             digest: digest(content),
             is_head,
             has_public_content,
         };
-        let expected = success.is_some_and(|one| now < one.at + OUTAGE_GRANT_LIFETIME);
         assert_eq!(
             grants.allows_in_outage(now, key(credential), request),
             expected,
@@ -83,7 +89,7 @@ proptest! {
 
     #[test]
     fn random_histories_are_decided_as_the_model_says(
-        steps in prop::collection::vec((prop_oneof![1..60u64, 1..4000u64], 0..2u8, 0..6u8, 0..600u64), 1..40),
+        steps in prop::collection::vec((prop_oneof![1..60u64, 1..4000u64], 0..2u8, 0..9u8, 0..600u64), 1..40),
     ) {
         let (mut grants, mut history, mut now) = (Grants::default(), Vec::new(), Duration::ZERO);
         for (pause, credential, choice, life) in steps {
@@ -93,13 +99,13 @@ proptest! {
             }
             let life = Duration::from_secs(life);
             let response = match choice {
-                4 => Response::Named,
-                5 => Response::Refused,
+                4..8 => Response::Named(choice - 4),
+                8 => Response::Refused,
                 content => Response::Sent(content),
             };
             match response {
-                Response::Named => grants.give(now, key(credential), None, life),
-                Response::Sent(content) => grants.give(now, key(credential), Some(digest(content)), life),
+                Response::Named(content) => grants.give(now, key(credential), (digest(content), false), life),
+                Response::Sent(content) => grants.give(now, key(credential), (digest(content), true), life),
                 Response::Refused => grants.revoke(key(credential)),
             }
             history.push(Exchange { at: now, credential, response, life });
@@ -115,8 +121,14 @@ fn grants_are_bounded_and_the_oldest_are_dropped() {
         GrantKey(key)
     };
     let mut grants = Grants::default();
-    for number in 0..MAX_GRANTS + 10 {
-        grants.give(Duration::ZERO, numbered(number), None, GRANT_LIFETIME);
+    // A `HEAD` gives two grants.
+    for number in 0..MAX_GRANTS / 2 + 10 {
+        grants.give(
+            Duration::ZERO,
+            numbered(number),
+            (digest(0), false),
+            GRANT_LIFETIME,
+        );
     }
     assert_eq!(grants.live.len(), MAX_GRANTS);
     assert!(!grants.holds(numbered(9)) && grants.holds(numbered(10)));
@@ -125,11 +137,33 @@ fn grants_are_bounded_and_the_oldest_are_dropped() {
         grants.give(
             Duration::from_millis(millisecond),
             numbered(0),
-            None,
+            (digest(0), false),
             GRANT_LIFETIME,
         );
     }
     assert!(grants.order.len() <= 2 * MAX_GRANTS);
-    grants.give(2 * OUTAGE_GRANT_LIFETIME, numbered(1), None, GRANT_LIFETIME);
-    assert_eq!((grants.live.len(), grants.order.len()), (1, 1));
+    grants.give(
+        2 * OUTAGE_GRANT_LIFETIME,
+        numbered(1),
+        (digest(0), false),
+        GRANT_LIFETIME,
+    );
+    assert_eq!((grants.live.len(), grants.order.len()), (2, 2));
+}
+
+#[test]
+fn what_a_resolved_manifest_lists_is_covered_for_the_rest_of_its_hour() {
+    let (mut grants, half) = (Grants::default(), OUTAGE_GRANT_LIFETIME / 2);
+    grants.give(Duration::ZERO, key(0), (digest(0), true), GRANT_LIFETIME);
+    grants.extend(half, key(0), digest(0), [digest(1)].into_iter());
+    grants.extend(half, key(0), digest(2), [digest(3)].into_iter());
+    let allows = |now, content| {
+        let request = OutageRequest {
+            digest: digest(content),
+            is_head: true,
+            has_public_content: false,
+        };
+        grants.allows_in_outage(now, key(0), request)
+    };
+    assert!(allows(half, 1) && !allows(half, 3) && !allows(2 * half, 1));
 }
