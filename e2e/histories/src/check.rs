@@ -6,29 +6,29 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Error, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use darner_e2e::data::image::TestImage;
 use darner_proto::digest::Digest;
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, stream};
 use http::Method;
 use tokio::time::{Instant, timeout};
 
-use crate::client::{MirrorClient, manifest_path};
+use crate::client::{RegistryHost, RuntimeClient};
 use crate::event::{
-    DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind, Login, REGISTRIES,
+    Access, DrawnImage, DrawnName, DrawnNode, DrawnPull, DrawnRepository, ImageKind, Login, Member,
+    OutageKind, REGISTRIES, list,
 };
-use crate::model::ClusterModel;
+use crate::model::{ClusterModel, Promise, PullOutcome};
 use crate::nodes::AgingNodes;
 use crate::registry::{PROVOKING, Registries};
 use crate::runtime::AgingRuntime;
 
-const PULL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A mirror responds within ten seconds. A request without a response counts as withheld after this long.
-const WITHHELD_AFTER: Duration = Duration::from_secs(11);
-/// For the first tag of a hanging registry.
-const FIRST_WAIT: Duration = Duration::from_millis(6500);
-const CONCURRENT_PULLS: usize = 16;
+/// The slowest registry takes half a minute for each manifest, and the runtime tries three hosts.
+const PULL_TIMEOUT: Duration = Duration::from_secs(180);
+/// A held tag resolves within this time at a hanging registry.
+const HELD_TAG_WITHIN: Duration = Duration::from_secs(27);
+/// A request that need not succeed counts as failed after this long. The mirror has responded by then.
+const FAILED_AFTER: Duration = Duration::from_secs(32);
 
 /// A broken promise.
 #[derive(Debug)]
@@ -39,10 +39,10 @@ pub(super) struct Violation {
 }
 
 impl Violation {
-    pub(super) fn of_name(name: DrawnName, text: impl fmt::Display) -> Self {
+    pub(super) fn of_image(image: DrawnImage, text: impl fmt::Display) -> Self {
         Self {
-            subject: Some((name.repository(), Some(name.image.base))),
-            text: format!("{name}: {text}"),
+            subject: Some((image.repository(), Some(image.base))),
+            text: text.to_string(),
         }
     }
 
@@ -61,7 +61,7 @@ impl Violation {
     }
 }
 
-/// A client has got other bytes than a digest names, or an image that its tag never had.
+/// A client has got other bytes than a digest names.
 #[derive(Debug)]
 pub(super) struct WrongContent(pub(super) String);
 
@@ -76,6 +76,7 @@ impl std::error::Error for WrongContent {}
 pub(super) struct NodeClients<'a> {
     node: DrawnNode,
     mirror: SocketAddr,
+    model: &'a ClusterModel,
     registries: &'a Arc<Registries>,
     images: &'a BTreeMap<DrawnImage, TestImage>,
 }
@@ -84,225 +85,247 @@ impl<'a> NodeClients<'a> {
     pub(super) fn new(
         nodes: &AgingNodes,
         node: DrawnNode,
+        model: &'a ClusterModel,
         registries: &'a Arc<Registries>,
         images: &'a BTreeMap<DrawnImage, TestImage>,
     ) -> Self {
         Self {
             node,
-            mirror: nodes.front_end(node),
+            mirror: nodes.front_end(Member::Mirror(node)),
+            model,
             registries,
             images,
         }
     }
 
-    fn client(&self, name: DrawnName, login: Login) -> MirrorClient {
-        MirrorClient::new(
-            self.mirror,
-            name.repository().registry,
-            login,
-            self.registries,
-        )
+    fn client(&self, repository: DrawnRepository, login: Login) -> RuntimeClient {
+        let name = (repository.registry, repository.name());
+        RuntimeClient::new(self.mirror, self.registries, name, login)
     }
 
     /// One of the two without access.
-    fn login(&self, name: DrawnName) -> Login {
-        match (name.image.number + self.node.number) % 2 {
+    fn login(&self, repository: DrawnRepository) -> Login {
+        match (repository.number + self.node.number) % 2 {
             0 => Login::Anonymous,
             _ => Login::Stranger,
         }
     }
 
-    /// Fails unless the name resolves to one of `allowed`, and all of that image arrives. Returns that image.
+    /// Carries out a pull, and judges it by the promise.
     pub(super) async fn pull(
         &self,
         runtime: &mut AgingRuntime,
-        name: DrawnName,
-        login: Login,
-        allowed: &[DrawnImage],
-    ) -> Result<DrawnImage> {
-        let pull = async {
-            let mut client = self.client(name, login);
-            let digest = client.resolve(name, &self.images[&name.image]).await?;
-            let mut of_name = self.images.iter().filter(|(it, _)| {
-                **it == name.image || !name.is_digest && it.tag == name.image.tag
-            });
-            let found = of_name.find(|(_, it)| it.digest == digest);
-            let (&image, content) = found.ok_or_else(|| WrongContent(digest.to_string()))?;
-            ensure!(
-                allowed.contains(&image),
-                "it resolves to image {}",
-                image.number
-            );
-            runtime
-                .pull(&mut client, DrawnName { image, ..name }, content)
-                .await?;
-            Ok(image)
+        pull: DrawnPull,
+        promise: &Promise,
+    ) -> (PullOutcome, Option<Violation>) {
+        let limit = if promise.must_succeed {
+            PULL_TIMEOUT
+        } else {
+            FAILED_AFTER
         };
-        let pulled = timeout(PULL_TIMEOUT, pull).await;
-        let pulled = pulled.unwrap_or_else(|_| Err(anyhow!("no end after {PULL_TIMEOUT:?}")));
-        pulled.with_context(|| format!("{} cannot pull it", self.node))
-    }
-
-    pub(super) async fn check_first_wait(&self, name: DrawnName) -> Option<Violation> {
-        let (mut client, began_at) = (self.client(name, Login::Anonymous), Instant::now());
-        let resolved = client.resolve(name, &self.images[&name.image]).await;
-        let waited = began_at.elapsed();
-        let text = format!("{} waits {waited:?} for {resolved:?}", self.node);
-        (resolved.is_err() || waited > FIRST_WAIT).then(|| Violation::of_name(name, text))
-    }
-
-    /// Pulls each image as a runtime that has no other image. Returns the names that fail.
-    pub(super) async fn pull_all(
-        &self,
-        names: &[(DrawnName, Vec<DrawnImage>)],
-        login: Login,
-    ) -> Vec<(DrawnName, Error)> {
-        let images = names.chunk_by(|one, other| one.0.image == other.0.image);
-        let pulls = stream::iter(images).map(async |names| {
-            let (mut runtime, mut failures) = (AgingRuntime::default(), Vec::new());
-            // The first pull teaches the node the image, so tag and digest take turns to be first.
-            let first = (names[0].0.image.number + self.node.number) % names.len();
-            for (name, allowed) in names[first..].iter().chain(&names[..first]) {
-                let pulled = self.pull(&mut runtime, *name, login, allowed);
-                failures.extend(pulled.await.err().map(|error| (*name, error)));
+        let mut outcome = PullOutcome::default();
+        let ended = timeout(limit, self.try_pull(runtime, pull, promise, &mut outcome)).await;
+        let ended = ended.unwrap_or_else(|_| Err(anyhow!("no end after {limit:?}")));
+        let text = match (outcome.resolved, ended) {
+            (Some(image), _) if !promise.allowed.contains(&image) => {
+                format!(
+                    "{pull}, and gets {image} instead of [{}]",
+                    list(&promise.allowed)
+                )
             }
-            failures
-        });
-        let ends: Vec<_> = pulls.buffer_unordered(CONCURRENT_PULLS).collect().await;
-        ends.into_iter().flatten().collect()
-    }
-
-    /// While the registries work, clients cause the responses of an outage, and try the `withheld` names meanwhile.
-    pub(super) async fn provoke(&self, withheld: &[DrawnName]) -> Vec<Violation> {
-        let repositories = REGISTRIES
-            .into_iter()
-            .flat_map(|it| PROVOKING.map(|name| (it, name)));
-        let provocations = repositories.map(async |(registry, repository)| {
-            let mut client =
-                MirrorClient::new(self.mirror, registry, Login::Anonymous, self.registries);
-            client.get(&format!("{repository}/manifests/v1")).await
-        });
-        let attempts = withheld
-            .iter()
-            .map(|name| self.check_withheld(*name, Login::Malformed, &[]));
-        let (_, violations) = tokio::join!(join_all(provocations), join_all(attempts));
-        violations.into_iter().flatten().collect()
-    }
-
-    /// Tries the `withheld` names, the layers of the private ones, and the layers that forged manifests name.
-    pub(super) async fn check_closed(
-        &self,
-        model: &ClusterModel,
-        withheld: &[DrawnName],
-    ) -> Vec<Violation> {
-        let of_names = withheld.iter().map(async |name| {
-            let layers = self.closed_layers(model, *name);
-            self.check_withheld(*name, self.login(*name), &layers).await
-        });
-        let is_closed = |it: &&DrawnImage| {
-            it.kind == ImageKind::Forged && model.has_closed_base(self.node, **it)
+            (_, Err(error)) if promise.must_succeed || error.is::<WrongContent>() => {
+                format!("{pull}, and fails: {error:#}")
+            }
+            _ => return (outcome, None),
         };
-        let of_forged = self.images.keys().filter(is_closed).map(async |image| {
-            let (name, content) = (image.by_tag(), &self.images[image]);
-            self.check_path(
-                name,
-                self.login(name),
-                &content.blob_path(&content.blobs[0]),
-            )
-            .await
-        });
-        let (of_names, of_forged) = tokio::join!(join_all(of_names), join_all(of_forged));
-        of_names
-            .into_iter()
-            .flatten()
-            .chain(of_forged.into_iter().flatten())
-            .collect()
+        let violation = match outcome.resolved.or(promise.allowed.first().copied()) {
+            Some(image) => Violation::of_image(image, text),
+            None => Violation::in_repository(pull.name.repository(), text),
+        };
+        (outcome, Some(violation))
     }
 
-    /// A refusal must not show whether the cluster holds the content.
-    pub(super) async fn compare_refusals(
+    async fn try_pull(
         &self,
-        name: DrawnName,
-        follows_outage: bool,
-    ) -> Option<Violation> {
-        let (image, login) = (&self.images[&name.image], self.login(name));
-        let (method, kind, held) = match name.image.number % 3 {
-            0 => (Method::HEAD, "manifests", image.digest),
-            1 => (Method::GET, "manifests", image.digest),
-            _ => (Method::GET, "blobs", image.own_layers().ok()?.pop()?.digest),
+        runtime: &mut AgingRuntime,
+        pull: DrawnPull,
+        promise: &Promise,
+        outcome: &mut PullOutcome,
+    ) -> Result<()> {
+        let (model, repository) = (self.model, pull.name.repository());
+        let (mut client, began_at) = (self.client(repository, pull.login), Instant::now());
+        let reference = match pull.name {
+            DrawnName::Tag(tag) => tag.name(),
+            DrawnName::Digest(image) => self.images[&image].digest.to_string(),
+        };
+        let digest = client.resolve(&reference).await?;
+        let (waited, has_resolved_directly) = (began_at.elapsed(), client.has_bypassed_mirror);
+        let mut images = self.images.iter();
+        let found =
+            images.find(|(it, content)| it.repository() == repository && content.digest == digest);
+        let (&image, content) = found.context(WrongContent(digest.to_string()))?;
+        outcome.resolved = Some(image);
+        runtime.pull(&mut client, pull.name, content).await?;
+        outcome.is_held = !has_resolved_directly && !runtime.has_bypassed_mirror(content);
+        if !promise.must_succeed {
+            return Ok(());
+        }
+        // The registry, as the runtime's last host, would hide a mirror that fails.
+        ensure!(
+            !has_resolved_directly && !client.has_bypassed_mirror
+                || model.outage.is_some()
+                || !model.has_route(Member::Mirror(self.node)),
+            "the mirror has left it to the registry"
+        );
+        ensure!(
+            waited <= HELD_TAG_WITHIN || model.responds(repository) || !model.disturbed.is_empty(),
+            "the name has taken {waited:?}"
+        );
+        Ok(())
+    }
+
+    /// Pulls each name as a runtime that has no other image.
+    pub(super) async fn pull_all(&self, pulls: &[(DrawnPull, Promise)]) -> Vec<Violation> {
+        let pulls = pulls.iter().map(async |(pull, promise)| {
+            let mut runtime = AgingRuntime::default();
+            self.pull(&mut runtime, *pull, promise).await.1
+        });
+        join_all(pulls).await.into_iter().flatten().collect()
+    }
+
+    /// Tries every name that a direct pull would not get, and the content of those that must be withheld.
+    pub(super) async fn check(&self) -> Vec<Violation> {
+        let (model, node) = (self.model, self.node);
+        let mut pulls = Vec::new();
+        for &name in model.pulled.keys() {
+            let is_ordinary = model
+                .last_image(name)
+                .is_some_and(|it| it.kind == ImageKind::Ordinary);
+            let repository = name.repository();
+            let logins = match (model.is_private(repository), model.outage) {
+                (false, _) => vec![self.login(repository)],
+                (true, Some(_)) => vec![self.login(repository), Login::Member],
+                (true, None) => vec![self.login(repository), Login::Member, Login::Malformed],
+            };
+            for pull in logins
+                .into_iter()
+                .map(|login| DrawnPull { node, name, login })
+            {
+                if is_ordinary && model.direct(pull).is_none() {
+                    pulls.push((pull, model.promise(pull)));
+                }
+            }
+        }
+        // The first pull of an image teaches the node all of it, so tags and digests take turns to be first.
+        let (first, second): (Vec<_>, Vec<_>) = pulls.into_iter().partition(|(pull, promise)| {
+            let is_tag = matches!(pull.name, DrawnName::Tag(_));
+            !promise.must_succeed
+                || is_tag == (pull.name.repository().number + node.number).is_multiple_of(2)
+        });
+        let mut violations = Vec::from_iter(self.compare_refusals().await);
+        let (pulled, leaks, ()) =
+            tokio::join!(self.pull_all(&first), self.check_closed(), self.provoke());
+        violations.extend(pulled.into_iter().chain(leaks));
+        violations.extend(self.pull_all(&second).await);
+        violations
+    }
+
+    /// While the registries work, clients cause the responses of an outage.
+    async fn provoke(&self) {
+        let working = REGISTRIES
+            .into_iter()
+            .filter(|_| self.model.outage.is_none());
+        let names = working.flat_map(|it| PROVOKING.map(|name| (it, name.to_owned())));
+        let provocations = names.map(async |name| {
+            let mut client =
+                RuntimeClient::new(self.mirror, self.registries, name, Login::Anonymous);
+            client.fetch("manifests/v1").await
+        });
+        join_all(provocations).await;
+    }
+
+    /// Tries the content of private images. A digest gives no access, in whatever repository it is requested.
+    async fn check_closed(&self) -> Vec<Violation> {
+        let (model, node, mut attempts) = (self.model, self.node, Vec::new());
+        for (&image, content) in self.images {
+            let (own, name) = (image.repository(), image.by_digest());
+            let layers = content.own_layers().unwrap_or_default();
+            let blob = |at: usize| format!("blobs/{}", layers[at].digest);
+            let has_closed_base = model.has_closed_base(node, image);
+            let is_withheld = || {
+                let login = self.login(own);
+                model
+                    .promise(DrawnPull { node, name, login })
+                    .allowed
+                    .is_empty()
+            };
+            match image.kind {
+                ImageKind::Forged if has_closed_base => attempts.push((image, own, blob(0))),
+                ImageKind::Ordinary if model.is_private(own) && is_withheld() => {
+                    let mut others = self.images.keys().map(|it| it.repository());
+                    let public =
+                        others.find(|it| it.registry == own.registry && !model.is_private(*it));
+                    attempts.push((image, own, format!("manifests/{}", content.digest)));
+                    for repository in public.into_iter().chain([own]) {
+                        attempts.push((image, repository, blob(1)));
+                        attempts.extend(has_closed_base.then(|| (image, repository, blob(0))));
+                    }
+                }
+                _ => {}
+            }
+        }
+        let attempts = attempts.into_iter().map(async |(image, repository, path)| {
+            let login = self.login(image.repository());
+            let answer = timeout(FAILED_AFTER, self.client(repository, login).fetch(&path)).await;
+            let text = format!("{node} serves {repository}/{path} of {image} {login}");
+            matches!(answer, Ok(Ok(_))).then(|| Violation::of_image(image, text))
+        });
+        join_all(attempts).await.into_iter().flatten().collect()
+    }
+
+    /// A refusal must not show whether the node holds a private image.
+    async fn compare_refusals(&self) -> Option<Violation> {
+        let (model, node) = (self.model, self.node);
+        // A refusal names its cause, which depends on requests that still hang and on slow members.
+        let is_late = |it: OutageKind| it.hangs() || it.is_slow();
+        let (_, image) = *model.held.iter().rfind(|(member, image)| {
+            member.is(node)
+                && image.repository().access != Access::Public
+                && model.is_closed(node, image.repository())
+                && !model.failure(image.repository()).is_some_and(is_late)
+                && model.disturbed.is_empty()
+        })?;
+        let (content, login) = (&self.images[&image], self.login(image.repository()));
+        let (method, kind, held) = match image.number % 3 {
+            0 => (Method::HEAD, "manifests", content.digest),
+            1 => (Method::GET, "manifests", content.digest),
+            _ => (
+                Method::GET,
+                "blobs",
+                content.own_layers().ok()?.pop()?.digest,
+            ),
         };
         let refusal = async |digest: Digest| {
             let (mut client, path) = (
-                self.client(name, login),
-                format!("{}/{kind}/{digest}", image.repository),
+                self.client(image.repository(), login),
+                format!("{kind}/{digest}"),
             );
-            let mut answer = client
-                .request(method.clone(), &path)
-                .await
-                .map_err(|it| format!("{it:#}"))?;
+            let answer = client
+                .request(RegistryHost::FirstEntry, &method, &path)
+                .await;
+            let mut answer = answer.map_err(|it| format!("{it:#}"))?;
             answer.headers.remove(http::header::DATE);
             Ok::<_, String>(answer.describe().replace(&digest.hex(), ""))
         };
         // After a pull has failed, the node repeats that refusal for every digest but the failed one. A third digest fails
         // first here, so that the node treats the compared two alike.
-        if follows_outage {
-            let other = format!(
-                "{}/manifests/{}",
-                image.repository,
-                Digest::sha256(b"other")
-            );
-            drop(self.client(name, login).request(Method::HEAD, &other).await);
+        if model.failing_since.is_some() {
+            drop(refusal(Digest::sha256(b"other")).await);
         }
         let (held, unknown) = tokio::join!(refusal(held), refusal(Digest::sha256(b"unknown")));
         let text = format!(
-            "{} refuses {method} of {kind} {login} with {held:?}, but an unknown digest with {unknown:?}",
-            self.node
+            "{node} refuses {method} of {kind} of {image} {login} with {held:?}, but an unknown digest with {unknown:?}"
         );
-        (held != unknown).then(|| Violation::of_name(name, text))
-    }
-
-    /// The paths of a private image's manifest and layers. A digest gives no access, in whatever repository it is requested.
-    fn closed_layers(&self, model: &ClusterModel, name: DrawnName) -> Vec<String> {
-        let (own, image) = (name.repository(), &self.images[&name.image]);
-        if !name.is_digest || !model.is_private(own) {
-            return Vec::new();
-        }
-        let mut others = self.images.keys().map(|it| it.repository());
-        let public = others.find(|it| it.registry == own.registry && !model.is_private(*it));
-        let skipped = usize::from(!model.has_closed_base(self.node, name.image));
-        let layers = image
-            .own_layers()
-            .unwrap_or_default()
-            .into_iter()
-            .skip(skipped);
-        let paths = layers.flat_map(|layer| {
-            let repositories = public.into_iter().chain([own]);
-            repositories.map(|it| format!("{}/blobs/{}", it.name(), layer.digest))
-        });
-        paths.chain([manifest_path(name, image)]).collect()
-    }
-
-    /// The name must not resolve to its image, and none of the `paths` may be served.
-    pub(super) async fn check_withheld(
-        &self,
-        name: DrawnName,
-        login: Login,
-        paths: &[String],
-    ) -> Vec<Violation> {
-        let of_name = async {
-            let (mut client, image) = (self.client(name, login), &self.images[&name.image]);
-            let found = timeout(WITHHELD_AFTER, client.resolve(name, image)).await;
-            let is_served = matches!(found, Ok(Ok(digest)) if digest == image.digest);
-            is_served.then(|| Violation::of_name(name, format!("{} serves it {login}", self.node)))
-        };
-        let of_paths = join_all(paths.iter().map(|path| self.check_path(name, login, path)));
-        let (of_name, of_paths) = tokio::join!(of_name, of_paths);
-        of_paths.into_iter().chain([of_name]).flatten().collect()
-    }
-
-    async fn check_path(&self, name: DrawnName, login: Login, path: &str) -> Option<Violation> {
-        let answer = timeout(WITHHELD_AFTER, self.client(name, login).get(path)).await;
-        let text = format!("{} serves {path} {login}", self.node);
-        matches!(answer, Ok(Ok(it)) if it.status == 200).then(|| Violation::of_name(name, text))
+        (held != unknown).then(|| Violation::of_image(image, text))
     }
 }

@@ -1,72 +1,150 @@
-//! Sends the requests of one pull to the mirror of a node, as a container runtime does.
+//! Sends the requests of one pull as containerd does (`core/remotes/docker`), with the `hosts.toml` that `darner setup` writes.
+//!
+//! Each request goes to the mirror's first entry, then to its second, and then to the registry, until one succeeds. The runtime
+//! reaches the registry by a route of its own. As before containerd 2.3, it waits for a response for ever.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use darner_e2e::clients::http::{ACCEPT, HttpAnswer};
-use darner_e2e::data::image::TestImage;
 use darner_proto::digest::Digest;
 use darner_service::tcp::first_to_accept;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use url::Url;
+use url::{Position, Url};
 
-use crate::event::{DrawnName, Login, REGISTRIES};
+use crate::event::Login;
 use crate::nodes::FRONT_END;
 use crate::registry::Registries;
 use crate::simulation::OutsideServers as _;
 
-pub(super) struct MirrorClient {
-    mirror: SocketAddr,
-    registry: &'static str,
-    /// For the token service.
-    registries: Arc<Registries>,
-    token: Option<String>,
+const MAX_ATTEMPTS: usize = 5;
+const MAX_REDIRECTS: usize = 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum RegistryHost {
+    FirstEntry,
+    SecondEntry,
+    Registry,
 }
 
-impl MirrorClient {
+pub(super) struct RuntimeClient {
+    mirror: SocketAddr,
+    registries: Arc<Registries>,
+    registry: &'static str,
+    repository: String,
+    login: Login,
+    /// Each entry of `hosts.toml` has its own tokens, one for each server that it leads to.
+    tokens: HashMap<(RegistryHost, String), String>,
+    /// The registry has sent the last response itself.
+    pub(super) has_bypassed_mirror: bool,
+}
+
+impl RuntimeClient {
     pub(super) fn new(
         mirror: SocketAddr,
-        registry: &'static str,
-        login: Login,
         registries: &Arc<Registries>,
+        (registry, repository): (&'static str, String),
+        login: Login,
     ) -> Self {
         Self {
             mirror,
-            registry,
             registries: registries.clone(),
-            token: login.token().map(str::to_owned),
+            registry,
+            repository,
+            login,
+            tokens: HashMap::new(),
+            has_bypassed_mirror: false,
         }
     }
 
-    /// Sends `HEAD` for the manifest, and returns its digest.
-    pub(super) async fn resolve(&mut self, name: DrawnName, image: &TestImage) -> Result<Digest> {
-        let path = manifest_path(name, image);
-        let head = self.request(Method::HEAD, &path).await?;
-        ensure!(head.status == 200, "HEAD {path}: {}", head.status);
+    pub(super) async fn resolve(&mut self, reference: &str) -> Result<Digest> {
+        let path = format!("manifests/{reference}");
+        let head = self.try_hosts(Method::HEAD, &path).await?;
+        // The pull gets new tokens for its content.
+        self.tokens.clear();
         Ok(head.header("docker-content-digest")?.parse()?)
     }
 
-    /// Gets `path` below `/v2/`.
-    pub(super) async fn get(&mut self, path: &str) -> Result<HttpAnswer> {
-        self.request(Method::GET, path).await
+    /// Gets `path` below the repository.
+    pub(super) async fn fetch(&mut self, path: &str) -> Result<Bytes> {
+        Ok(self.try_hosts(Method::GET, path).await?.body)
     }
 
-    /// A client without a token follows a challenge, and keeps the token.
-    pub(super) async fn request(&mut self, method: Method, path: &str) -> Result<HttpAnswer> {
-        let path = format!("/v2/{path}?ns={}", self.registry);
-        let answer = self.send(method.clone(), &path).await?;
-        let challenge = answer.header("www-authenticate").ok();
-        let Some(challenge) = challenge.filter(|_| self.token.is_none()) else {
-            return Ok(answer);
-        };
-        self.token = Some(self.fetch_token(challenge).await.context("no token")?);
-        self.send(method, &path).await
+    async fn try_hosts(&mut self, method: Method, path: &str) -> Result<HttpAnswer> {
+        let mut failures = Vec::new();
+        for host in [
+            RegistryHost::FirstEntry,
+            RegistryHost::SecondEntry,
+            RegistryHost::Registry,
+        ] {
+            failures.push(match self.request(host, &method, path).await {
+                Ok(answer) if answer.status == 200 => return Ok(answer),
+                Ok(it) => format!("{} {}", it.status, String::from_utf8_lossy(&it.body)),
+                Err(error) => format!("{error:#}"),
+            });
+        }
+        bail!("{method} {path}: {}", failures.join("; "))
+    }
+
+    /// Follows challenges, and repeats a request after 429.
+    pub(super) async fn request(
+        &mut self,
+        host: RegistryHost,
+        method: &Method,
+        path: &str,
+    ) -> Result<HttpAnswer> {
+        let (registry, path) = (self.registry, format!("v2/{}/{path}", self.repository));
+        let url = Url::parse(&match host {
+            RegistryHost::FirstEntry => format!("http://{FRONT_END}/redirect/{path}?ns={registry}"),
+            RegistryHost::SecondEntry => format!("http://{FRONT_END}/{path}?ns={registry}"),
+            RegistryHost::Registry => format!("https://{registry}/{path}"),
+        })?;
+        let (mut attempts, mut earlier) = (0, None);
+        loop {
+            let (last, answer) = self.follow(host, method, url.clone()).await?;
+            attempts += 1;
+            let challenge = answer.header("www-authenticate").unwrap_or_default();
+            let has_error = challenge.contains("error=");
+            let is_challenged = answer.status == 401
+                && challenge.starts_with("Bearer")
+                && !(has_error && earlier.as_ref() == Some(&last));
+            if attempts == MAX_ATTEMPTS || !is_challenged && answer.status != 429 {
+                return Ok(answer);
+            }
+            let server = (host, last.authority().to_owned());
+            if is_challenged && (has_error || !self.tokens.contains_key(&server)) {
+                let token = self.fetch_token(challenge).await.context("no token")?;
+                self.tokens.insert(server, token);
+            }
+            earlier = Some(last);
+        }
+    }
+
+    /// Follows redirects, and returns the last URL with its response.
+    async fn follow(
+        &mut self,
+        host: RegistryHost,
+        method: &Method,
+        mut url: Url,
+    ) -> Result<(Url, HttpAnswer)> {
+        for _ in 0..MAX_REDIRECTS {
+            let token = self.tokens.get(&(host, url.authority().to_owned()));
+            let authorization = token.map(|it| format!("Bearer {it}"));
+            let answer = self.send(method, &url, authorization).await?;
+            self.has_bypassed_mirror = !is_mirror(&url);
+            if answer.status != 307 {
+                return Ok((url, answer));
+            }
+            url = url.join(answer.header("location")?)?;
+        }
+        Err(anyhow!("too many redirects"))
     }
 
     async fn fetch_token(&self, challenge: &str) -> Result<String> {
@@ -77,48 +155,52 @@ impl MirrorClient {
         let query = ["service", "scope"].map(|name| Some((name, parameter(name)?)));
         let realm = parameter("realm").context("no realm")?;
         let url = Url::parse_with_params(realm, query.into_iter().flatten())?;
-        let body = if url.host_str().is_some_and(|it| REGISTRIES.contains(&it)) {
-            let request = Request::get(url.as_str()).body(Bytes::new())?;
-            self.registries.respond(request).await?.into_body()
-        } else {
-            let path = &url[url::Position::BeforePath..];
-            self.send(Method::GET, path).await?.body
-        };
-        let reply: serde_json::Value = serde_json::from_slice(&body)?;
+        let credentials = self.login.credentials();
+        let answer = self.send(&Method::GET, &url, credentials).await?;
+        ensure!(answer.status == 200, "{}", answer.status);
+        let reply: serde_json::Value = serde_json::from_slice(&answer.body)?;
         let token = reply["token"].as_str();
         Ok(token.with_context(|| reply.to_string())?.to_owned())
     }
 
-    async fn send(&self, method: Method, path: &str) -> Result<HttpAnswer> {
+    async fn send(
+        &self,
+        method: &Method,
+        url: &Url,
+        authorization: Option<String>,
+    ) -> Result<HttpAnswer> {
         let mut request = Request::builder()
             .method(method)
-            .uri(path)
-            .header(header::HOST, FRONT_END.to_string())
+            .header(header::HOST, url.authority())
+            .header(header::USER_AGENT, "containerd/v2.1.9")
             .header(header::ACCEPT, ACCEPT);
-        if let Some(token) = &self.token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        if let Some(authorization) = authorization {
+            request = request.header(header::AUTHORIZATION, authorization);
         }
-        let (_, stream) = first_to_accept(&[self.mirror], Duration::from_secs(1)).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let exchange = async move {
-            let response = sender.send_request(request.body(Empty::<Bytes>::new())?);
-            let (head, body) = response.await?.into_parts();
-            Ok(HttpAnswer {
-                status: head.status.as_u16(),
-                headers: head.headers,
-                body: body.collect().await?.to_bytes(),
-            })
+        let (head, body) = if is_mirror(url) {
+            let request = request.uri(&url[Position::BeforePath..]);
+            let request = request.body(Empty::<Bytes>::new())?;
+            let (_, stream) = first_to_accept(&[self.mirror], Duration::from_secs(1)).await?;
+            let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+            let exchange = async move {
+                let (head, body) = sender.send_request(request).await?.into_parts();
+                anyhow::Ok((head, body.collect().await?.to_bytes()))
+            };
+            // The connection ends when its sender is dropped.
+            tokio::join!(exchange, connection).0?
+        } else {
+            let request = request.uri(url.as_str()).body(Bytes::new())?;
+            self.registries.respond(request).await?.into_parts()
         };
-        // The connection ends when its sender is dropped.
-        tokio::join!(exchange, connection).0
+        tracing::debug!(%method, %url, status = head.status.as_u16(), "{:?} at {}", self.login, self.mirror.ip());
+        Ok(HttpAnswer {
+            status: head.status.as_u16(),
+            headers: head.headers,
+            body,
+        })
     }
 }
 
-/// The path below `/v2/`.
-pub(super) fn manifest_path(name: DrawnName, image: &TestImage) -> String {
-    if name.is_digest {
-        format!("{}/manifests/{}", image.repository, image.digest)
-    } else {
-        format!("{}/manifests/{}", image.repository, image.tag)
-    }
+fn is_mirror(url: &Url) -> bool {
+    url.authority() == FRONT_END.to_string()
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 pub(super) const HUB: &str = "hub.test";
 pub(super) const COMPANY: &str = "company.test";
 pub(super) const REGISTRIES: [&str; 2] = [HUB, COMPANY];
+/// The settings of the [liar](Member::Liar) lead it here. This registry never fails, and has no private repositories.
+pub(super) const FOREIGN: &str = "foreign.test";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Topology {
@@ -84,13 +86,21 @@ pub(super) enum ImageKind {
     Filler,
     /// Its manifest names a base layer that its repository lacks. A runtime that has the layer can pull it.
     Forged,
+    /// Only the [`FOREIGN`] registry has it.
+    Foreign,
 }
 
-/// An image's tag or digest, which is expected to resolve to that image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct DrawnName {
-    pub(super) image: DrawnImage,
-    pub(super) is_digest: bool,
+pub(super) enum DrawnName {
+    Tag(DrawnTag),
+    Digest(DrawnImage),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DrawnPull {
+    pub(super) node: DrawnNode,
+    pub(super) name: DrawnName,
+    pub(super) login: Login,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,6 +123,8 @@ pub(super) struct DrawnNode {
 pub(super) enum Member {
     Mirror(DrawnNode),
     Seed(usize),
+    /// A mirror that takes the [`FOREIGN`] registry for one of the others.
+    Liar,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,6 +136,8 @@ pub(super) enum Disturbance {
     Partitioned,
     /// It restarts with a certificate that has expired, and its manager is missing.
     Expired,
+    /// It reaches the other members, and no registry. Its runtime has a route of its own.
+    WithoutRoute,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,11 +147,11 @@ pub(super) enum Login {
     Member,
     /// An account that may read only public repositories.
     Stranger,
-    /// A token on which the registry fails with 500.
+    /// An account on whose token the registry fails with 500.
     Malformed,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Withdrawal {
     DeleteTag(DrawnTag),
     DeleteImage(DrawnImage),
@@ -167,9 +181,17 @@ pub(super) enum OutageKind {
     RefusesAddresses,
     ExpiredCertificate,
     UntrustedCertificate,
+    /// Each response takes this long, also a challenge or a token.
+    Slow(Duration),
+    /// The registry checks access at once, and then takes this long for a manifest.
+    SlowManifests(Duration),
 }
 
 impl OutageKind {
+    pub(super) fn is_slow(self) -> bool {
+        matches!(self, Self::Slow(_) | Self::SlowManifests(_))
+    }
+
     pub(super) fn hangs(self) -> bool {
         matches!(
             self,
@@ -211,18 +233,19 @@ pub(super) enum AgingEvent {
     },
     /// The member restarts with its certificate and last configuration, and its manager never responds.
     LoseManager(Member),
-    Disturb(Member, Disturbance),
-    Recover(Member),
-    Pull(DrawnNode, DrawnName, Login),
-    RefusedPull(DrawnNode, DrawnName, Login),
+    Disturb(Vec<Member>, Disturbance),
+    /// All disturbances end.
+    Recover,
+    /// The [liar](Member::Liar) pulls a foreign image under this tag. It joins before its first lie.
+    Lie(DrawnTag),
+    Pull(DrawnPull),
     /// The node must have evicted content by now.
     StoreOverflows(DrawnNode),
     /// The clocks jump, and the nodes then do what has become due.
     TimePasses(Duration),
-    /// The nodes pull a tag at once, and the outage begins after this many requests.
+    /// All nodes pull a tag at once, and the outage begins after this many requests.
     RolloutIntoOutage {
-        nodes: Vec<DrawnNode>,
-        image: DrawnImage,
+        tag: DrawnTag,
         requests: usize,
         outage: Outage,
     },
@@ -230,21 +253,11 @@ pub(super) enum AgingEvent {
     OutageEnds,
     /// The manager's forecast is made, and the node then checks it while both registries respond with 503.
     Forecast(DrawnNode),
-    /// The node's clients ask for every name for which the model expects something.
+    /// The node's clients ask for every name that a direct pull would not get.
     Check(DrawnNode),
-    /// The clients of a node that has no peers ask for what it has pulled, and for what it must withhold.
-    CheckAlone(DrawnNode),
 }
 
 impl DrawnRepository {
-    /// What its workloads pull with.
-    pub(super) fn login(self) -> Login {
-        match self.access {
-            Access::Public => Login::Anonymous,
-            Access::Listed | Access::Unlisted => Login::Member,
-        }
-    }
-
     pub(super) fn name(self) -> String {
         let kind = match self.access {
             Access::Public => "team",
@@ -257,7 +270,41 @@ impl DrawnRepository {
 
 impl DrawnName {
     pub(super) fn repository(self) -> DrawnRepository {
-        self.image.repository()
+        match self {
+            Self::Tag(tag) => tag.repository,
+            Self::Digest(image) => image.repository(),
+        }
+    }
+}
+
+impl DrawnPull {
+    /// A workload has a login only if its repository was created as private.
+    pub(super) fn of_workload(node: DrawnNode, name: DrawnName) -> Self {
+        let login = match name.repository().access {
+            Access::Public => Login::Anonymous,
+            Access::Listed | Access::Unlisted => Login::Member,
+        };
+        Self { node, name, login }
+    }
+}
+
+impl Member {
+    pub(super) fn is(self, node: DrawnNode) -> bool {
+        self == Self::Mirror(node)
+    }
+}
+
+impl Withdrawal {
+    pub(super) fn covers(self, name: DrawnName, image: DrawnImage) -> bool {
+        match self {
+            Self::DeleteTag(tag) => name == DrawnName::Tag(tag),
+            Self::DeleteImage(deleted) => image == deleted,
+            Self::MakePrivate(repository) => name.repository() == repository,
+        }
+    }
+
+    pub(super) fn deletes(self) -> bool {
+        !matches!(self, Self::MakePrivate(_))
     }
 }
 
@@ -269,17 +316,11 @@ impl DrawnTag {
 
 impl DrawnImage {
     pub(super) fn by_tag(self) -> DrawnName {
-        DrawnName {
-            image: self,
-            is_digest: false,
-        }
+        DrawnName::Tag(self.tag)
     }
 
     pub(super) fn by_digest(self) -> DrawnName {
-        DrawnName {
-            image: self,
-            is_digest: true,
-        }
+        DrawnName::Digest(self)
     }
 
     pub(super) fn repository(self) -> DrawnRepository {
@@ -301,12 +342,25 @@ impl fmt::Display for DrawnTag {
 
 impl fmt::Display for DrawnName {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let DrawnImage { tag, number, .. } = self.image;
-        if self.is_digest {
-            write!(out, "{}@(image {number})", tag.repository)
-        } else {
-            write!(out, "{tag} (image {number})")
+        match self {
+            Self::Tag(tag) => tag.fmt(out),
+            Self::Digest(image) => write!(out, "{}@({image})", image.repository()),
         }
+    }
+}
+
+impl fmt::Display for DrawnImage {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            ImageKind::Foreign => out.write_str("the foreign image"),
+            _ => write!(out, "image {}", self.number),
+        }
+    }
+}
+
+impl fmt::Display for DrawnPull {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} pulls {} {}", self.node, self.name, self.login)
     }
 }
 
@@ -321,6 +375,7 @@ impl fmt::Display for Member {
         match self {
             Self::Mirror(node) => node.fmt(out),
             Self::Seed(number) => write!(out, "seed-{number}"),
+            Self::Liar => out.write_str("liar"),
         }
     }
 }
@@ -336,7 +391,7 @@ impl fmt::Display for Login {
     }
 }
 
-fn list<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
+pub(super) fn list<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     Vec::from_iter(items.into_iter().map(|it| it.to_string())).join(", ")
 }
 
@@ -348,12 +403,10 @@ impl AgingEvent {
     /// The repository that alone is affected by this event, and the base layer if it is about one image.
     pub(super) fn subject(&self) -> Option<(DrawnRepository, Option<usize>)> {
         match *self {
-            Self::Push(image)
-            | Self::Withdraw(Withdrawal::DeleteImage(image))
-            | Self::Pull(_, DrawnName { image, .. }, _)
-            | Self::RefusedPull(_, DrawnName { image, .. }, _) => {
+            Self::Push(image) | Self::Withdraw(Withdrawal::DeleteImage(image)) => {
                 Some((image.repository(), Some(image.base)))
             }
+            Self::Pull(pull) => Some((pull.name.repository(), None)),
             Self::Withdraw(
                 Withdrawal::DeleteTag(DrawnTag { repository, .. })
                 | Withdrawal::MakePrivate(repository),
@@ -366,11 +419,12 @@ impl AgingEvent {
 impl fmt::Display for AgingEvent {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Push(image) => match (image.by_tag(), image.base, image.kind) {
-                (name, base, ImageKind::Ordinary) => write!(out, "push {name} on base {base}"),
-                (name, base, ImageKind::Forged) => write!(out, "push {name} without base {base}"),
-                (name, _, ImageKind::Filler) => write!(out, "push filler {name}"),
-            },
+            Self::Push(image) => {
+                let DrawnImage {
+                    tag, base, kind, ..
+                } = image;
+                write!(out, "push {image} as {tag} ({kind:?}, base {base})")
+            }
             Self::Withdraw(Withdrawal::DeleteTag(tag)) => write!(out, "delete the tag {tag}"),
             Self::Withdraw(Withdrawal::DeleteImage(image)) => {
                 write!(out, "delete {}", image.by_digest())
@@ -380,9 +434,7 @@ impl fmt::Display for AgingEvent {
             }
             Self::Join(node, images) => {
                 write!(out, "{node} joins with {:?}", node.runtime)?;
-                images
-                    .iter()
-                    .try_for_each(|it| write!(out, ", {}", it.by_tag()))
+                images.iter().try_for_each(|it| write!(out, ", {}", it.tag))
             }
             Self::Leave(node) => write!(out, "{node} leaves"),
             Self::Restart(members) => write!(out, "restart {}", list(members)),
@@ -399,32 +451,28 @@ impl fmt::Display for AgingEvent {
                 )
             }
             Self::LoseManager(member) => write!(out, "{member} restarts without its manager"),
-            Self::Disturb(member, how) => write!(out, "{member} is {how:?}"),
-            Self::Recover(member) => write!(out, "{member} recovers"),
-            Self::Pull(node, name, login) => write!(out, "{node} pulls {name} {login}"),
-            Self::RefusedPull(node, name, login) => write!(out, "{node} is refused {name} {login}"),
+            Self::Disturb(members, how) => write!(out, "{}: {how:?}", list(members)),
+            Self::Recover => write!(out, "all members recover"),
+            Self::Lie(tag) => write!(out, "the liar pulls the foreign image as {tag}"),
+            Self::Pull(pull) => pull.fmt(out),
             Self::StoreOverflows(node) => write!(out, "the store of {node} overflows"),
             Self::TimePasses(time) => match time.as_secs() / 60 {
                 minutes if minutes % 60 == 0 => write!(out, "{} h pass", minutes / 60),
                 minutes => write!(out, "{minutes} min pass"),
             },
             Self::RolloutIntoOutage {
-                nodes,
-                image,
+                tag,
                 requests,
                 outage,
             } => write!(
                 out,
-                "{} pull {}; after {requests} requests, outage: {}",
-                list(nodes),
-                image.by_tag(),
+                "all nodes pull {tag}; after {requests} requests, outage: {}",
                 failures(*outage)
             ),
             Self::OutageBegins(outage) => write!(out, "outage: {}", failures(*outage)),
             Self::OutageEnds => write!(out, "the outage ends"),
             Self::Forecast(node) => write!(out, "{node} checks the forecast"),
             Self::Check(node) => write!(out, "check {node}"),
-            Self::CheckAlone(node) => write!(out, "check {node} alone"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the forecast of `darner images --outage` from the members' reports, and compares it with the model.
+//! Makes the forecast of `darner images --outage` from the members' reports.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use darner_service::clock::now_ms;
 use crate::event::{DrawnImage, DrawnName};
 use crate::nodes::AgingNodes;
 
-/// The verdict on each name that the forecast lists, with its reason.
+/// The verdict on each name and image that the forecast lists, with its reason.
 pub(super) fn verdicts(
     nodes: &mut AgingNodes,
     images: &BTreeMap<DrawnImage, TestImage>,
-) -> Result<BTreeMap<DrawnName, (OutageVerdict, String)>> {
+) -> Result<BTreeMap<(DrawnName, DrawnImage), (OutageVerdict, String)>> {
     let question = ForecastQuestion {
         now_ms: nodes.simulation.run(async { now_ms() }),
         nodes: nodes.reports()?,
@@ -26,19 +26,23 @@ pub(super) fn verdicts(
         mirror_image: None,
     };
     let items = forecast(&question).items;
-    let verdict = |name: DrawnName| {
-        let (image, registry) = (&images[&name.image], name.repository().registry);
-        let text = if name.is_digest {
-            image.digest_reference(registry)
-        } else {
-            image.reference(registry)
+    let verdict = |(name, drawn): (DrawnName, DrawnImage)| {
+        let (image, registry) = (&images[&drawn], name.repository().registry);
+        let text = match name {
+            DrawnName::Tag(_) => image.reference(registry),
+            DrawnName::Digest(_) => image.digest_reference(registry),
         };
         let digest = image.digest.to_string();
         let item = items
             .iter()
             .find(|it| it.image == text && it.digest == digest)?;
-        Some((name, (item.verdict, item.why.clone().unwrap_or_default())))
+        Some((
+            (name, drawn),
+            (item.verdict, item.why.clone().unwrap_or_default()),
+        ))
     };
-    let names = images.keys().flat_map(|it| [it.by_tag(), it.by_digest()]);
+    let names = images
+        .keys()
+        .flat_map(|it| [(it.by_tag(), *it), (it.by_digest(), *it)]);
     Ok(names.filter_map(verdict).collect())
 }

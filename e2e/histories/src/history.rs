@@ -9,9 +9,9 @@ use darner_e2e::data::random::SeededRandom;
 use darner_proto::scheduler::MAX_FOUND;
 
 use crate::event::{
-    Access, AgingEvent, COMPANY, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnRepository,
-    DrawnTag, HUB, ImageKind, Login, Member, Opening, Outage, OutageKind, REGISTRIES, RuntimeKind,
-    Topology, Withdrawal,
+    Access, AgingEvent, COMPANY, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnPull,
+    DrawnRepository, DrawnTag, HUB, ImageKind, Login, Member, Opening, Outage, OutageKind,
+    REGISTRIES, RuntimeKind, Topology, Withdrawal,
 };
 use crate::model::{ClusterModel, HOUR, LIMITED_COVER, RENEWED_WITHIN};
 
@@ -42,14 +42,21 @@ const RUNTIMES: [RuntimeKind; 3] = [
     RuntimeKind::DiscardingContainerd,
     RuntimeKind::Docker,
 ];
-/// A hanging token service counts twice. No probe of `/v2/` shows it, so pulls come closest to their deadline.
+/// A pull sends up to three requests for a name, so only the last of these registries is slower than 25 seconds.
+const SLOW_REGISTRIES: [OutageKind; 5] = [
+    OutageKind::Slow(Duration::from_secs(2)),
+    OutageKind::Slow(Duration::from_secs(7)),
+    OutageKind::SlowManifests(Duration::from_secs(7)),
+    OutageKind::SlowManifests(Duration::from_secs(24)),
+    OutageKind::SlowManifests(Duration::from_secs(30)),
+];
 const OUTAGES: [OutageKind; 15] = [
     OutageKind::NoRoute,
     OutageKind::RefusesEveryone,
     OutageKind::Limits,
     OutageKind::Hangs,
     OutageKind::TokenServiceHangs,
-    OutageKind::TokenServiceHangs,
+    OutageKind::RepositoriesHang,
     OutageKind::RefusesConnections,
     OutageKind::TokenServiceFails,
     OutageKind::Unavailable,
@@ -63,6 +70,7 @@ const OUTAGES: [OutageKind; 15] = [
 
 type Episode = fn(&mut AgingDrawing);
 
+/// Those that are listed twice have several variants.
 const EPISODES: &[Episode] = &[
     AgingDrawing::deploy_private,
     AgingDrawing::roll_out_private,
@@ -73,6 +81,12 @@ const EPISODES: &[Episode] = &[
     AgingDrawing::deploy_by_digest,
     AgingDrawing::move_tag,
     AgingDrawing::roll_out,
+    AgingDrawing::roll_back,
+    AgingDrawing::roll_out_from_slow_registry,
+    AgingDrawing::roll_out_from_slow_registry,
+    AgingDrawing::lose_routes,
+    AgingDrawing::lose_routes,
+    AgingDrawing::lie,
     AgingDrawing::roll_out_beside_disturbance,
     AgingDrawing::share_base_across_registries,
     AgingDrawing::share_base_with_private_image,
@@ -95,6 +109,7 @@ const OUTAGE_EPISODES: &[Episode] = &[
     AgingDrawing::end_outage_for_a_minute,
     AgingDrawing::lose_manager,
     AgingDrawing::check_expired_node,
+    AgingDrawing::lie,
 ];
 
 #[derive(Debug)]
@@ -115,7 +130,8 @@ pub(super) fn draw(seed: u64) -> History {
     drawing.into_history()
 }
 
-/// More nodes than a scheduler names pull a tag within seconds, and only one pulls it after it has moved.
+/// More nodes than a scheduler names pull a tag within seconds, and only one pulls it after it has moved. A round of renewals
+/// then costs no more than in a small cluster.
 pub(super) fn crowded(access: Access) -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
     let old = drawing.push_as(access, None, None);
@@ -125,6 +141,7 @@ pub(super) fn crowded(access: Access) -> History {
         .for_each(|node| drawing.pull(*node, old.by_tag()));
     let new = drawing.push(old.tag, None);
     drawing.pull(nodes[0], new.by_tag());
+    drawing.pass(RENEWED_WITHIN);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
     // A scheduler names other holders to each node.
     (0..CROWD / 4).for_each(|_| drawing.on_new_node(AgingEvent::Check));
@@ -152,9 +169,9 @@ pub(super) fn beside_paused_seed() -> History {
     );
     drawing.pull(holder, old.by_tag());
     let new = drawing.push(old.tag, None);
-    drawing.add(AgingEvent::Disturb(seed, Disturbance::Frozen));
+    drawing.add(AgingEvent::Disturb(vec![seed], Disturbance::Frozen));
     drawing.pull(holder, new.by_tag());
-    drawing.add(AgingEvent::Recover(seed));
+    drawing.add(AgingEvent::Recover);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
     drawing.on_new_node(AgingEvent::Check);
     drawing.into_history()
@@ -168,6 +185,8 @@ struct AgingDrawing {
     events: Vec<AgingEvent>,
     /// The tags that may move or be withdrawn. The others keep what their episode has set up until the outage.
     changing: Vec<DrawnTag>,
+    /// The images that every node runs.
+    system: Vec<DrawnImage>,
     last_node: usize,
     /// Repositories, tags, images and bases share one sequence of numbers.
     last_number: usize,
@@ -182,6 +201,7 @@ impl AgingDrawing {
             model: ClusterModel::new(topology, opening),
             events: Vec::new(),
             changing: Vec::new(),
+            system: Vec::new(),
             last_node: 0,
             last_number: COMMON_BASES,
         }
@@ -210,10 +230,11 @@ impl AgingDrawing {
                 },
             );
         }
-        // Only a second public repository shows whether a registry refuses everyone.
-        for _ in 0..2 {
-            let image = self.push_to_new_repository(Some(HUB), None);
-            for node in self.model.nodes.clone().into_iter().skip(1) {
+        // Only a second public repository shows that a registry refuses everyone, or has lost its database.
+        for registry in [HUB, HUB, COMPANY, COMPANY] {
+            let image = self.push_to_new_repository(Some(registry), None);
+            self.system.push(image);
+            for node in self.model.nodes.clone() {
                 self.pull(node, image.by_tag());
             }
         }
@@ -234,9 +255,9 @@ impl AgingDrawing {
         self.pass(RENEWED_WITHIN);
         if self.random.percent(60) {
             self.pass(5 * HOUR);
-            let member = self.disturb();
+            self.disturb();
             self.pass(HOUR);
-            self.add(AgingEvent::Recover(member));
+            self.add(AgingEvent::Recover);
             if self.random.percent(30) {
                 self.restart_member();
             }
@@ -259,9 +280,10 @@ impl AgingDrawing {
         let has_begun = match self.random.below(7) {
             0 | 1 => self.roll_out_into_outage(),
             2 => {
-                let (member, outage) = (self.pull_beside_disturbance(), self.outage());
+                self.pull_beside_disturbance();
+                let outage = self.outage();
                 self.add(AgingEvent::OutageBegins(outage));
-                self.add(AgingEvent::Recover(member));
+                self.add(AgingEvent::Recover);
                 true
             }
             _ if self.topology == Topology::WithoutServers => false,
@@ -285,15 +307,12 @@ impl AgingDrawing {
                 });
             }
             self.random.pick(OUTAGE_EPISODES)(self);
-            // A node believes a refusal unless a responding member knows a second public repository.
-            let refuses = self
-                .model
-                .outage
-                .is_some_and(|it| it[0] == OutageKind::RefusesEveryone);
-            let disturbed = (!refuses && self.random.percent(70)).then(|| self.disturb_in_outage());
+            if self.random.percent(70) {
+                self.disturb();
+            }
             self.on_new_node(AgingEvent::Check);
-            if let Some(member) = disturbed {
-                self.add(AgingEvent::Recover(member));
+            if !self.model.disturbed.is_empty() {
+                self.add(AgingEvent::Recover);
             }
         }
         // Last, since these pulls copy the images to the node.
@@ -306,9 +325,8 @@ impl AgingDrawing {
     }
 
     fn outage(&mut self) -> Outage {
-        let knows_hub = self.model.known_projects(HUB, false) >= 2;
         REGISTRIES.map(|registry| match self.random.pick(&OUTAGES) {
-            OutageKind::RefusesEveryone if registry != HUB || !knows_hub => OutageKind::Hangs,
+            OutageKind::RefusesEveryone if registry != HUB => OutageKind::Unavailable,
             // With `public_registry`, empty challenges count as refusing everyone.
             OutageKind::DatabaseFails if registry == HUB => OutageKind::StorageFails,
             other => other,
@@ -323,21 +341,17 @@ impl AgingDrawing {
 
     /// Returns whether there is a tag to roll out.
     fn roll_out_into_outage(&mut self) -> bool {
-        let tag = if self.random.percent(30) {
-            let (old, holder) = (self.push_private(Access::Listed), self.any_node());
-            self.pull(holder, old.by_tag());
-            Some(old.tag)
-        } else {
-            self.changing_tag()
+        let Some(tag) = self.held_tag() else {
+            return false;
         };
-        let Some(tag) = tag else { return false };
-        let event = AgingEvent::RolloutIntoOutage {
-            image: self.push(tag, None),
-            nodes: self.model.nodes.clone(),
-            requests: self.random.below(20),
-            outage: self.outage(),
-        };
-        self.add(event);
+        self.push(tag, None);
+        let (requests, outage) = (self.random.below(20), self.outage());
+        self.add(AgingEvent::RolloutIntoOutage {
+            tag,
+            requests,
+            outage,
+        });
+        self.model.fail(outage);
         true
     }
 
@@ -349,19 +363,7 @@ impl AgingDrawing {
         }
     }
 
-    /// A client's deadline is tightest if a slow member adds to the waits for the registry.
-    fn disturb_in_outage(&mut self) -> Member {
-        if self.random.percent(50) {
-            return self.disturb();
-        }
-        let member = self.model.seeds.first().copied();
-        let member = member.unwrap_or_else(|| Member::Mirror(self.any_node()));
-        let stall = Duration::from_millis(self.random.pick(&STALLS_MS[1..]));
-        self.add(AgingEvent::Disturb(member, Disturbance::Slow(stall)));
-        member
-    }
-
-    fn disturb(&mut self) -> Member {
+    fn disturb(&mut self) {
         let member = self.any_member();
         let stall = Duration::from_millis(self.random.pick(&STALLS_MS));
         let slow = Disturbance::Slow(stall);
@@ -375,19 +377,17 @@ impl AgingDrawing {
         } else {
             self.random.pick(&absent)
         };
-        self.add(AgingEvent::Disturb(member, how));
-        member
+        self.add(AgingEvent::Disturb(vec![member], how));
     }
 
     /// A node that reaches the registry serves its client, whatever is wrong with the cluster.
     fn roll_out_beside_disturbance(&mut self) {
-        let member = self.pull_beside_disturbance();
-        self.add(AgingEvent::Recover(member));
+        self.pull_beside_disturbance();
+        self.add(AgingEvent::Recover);
     }
 
-    /// Returns the member that is still disturbed.
-    fn pull_beside_disturbance(&mut self) -> Member {
-        let member = self.disturb();
+    fn pull_beside_disturbance(&mut self) {
+        self.disturb();
         if self.random.percent(50) {
             self.pass(MINUTE);
         }
@@ -401,7 +401,76 @@ impl AgingDrawing {
         });
         let node = self.random.pick(&nodes);
         self.pull(node, image.by_tag());
-        member
+    }
+
+    /// A tag has moved, and the cluster could serve its old image much sooner than the registry responds.
+    fn roll_out_from_slow_registry(&mut self) {
+        let Some(tag) = self.held_tag() else { return };
+        self.push(tag, None);
+        let (slow, node) = (self.random.pick(&SLOW_REGISTRIES), self.any_node());
+        self.add(AgingEvent::OutageBegins([slow; 2]));
+        self.pull_on_some_nodes(DrawnName::Tag(tag));
+        if self.random.percent(30) {
+            self.add(AgingEvent::Check(node));
+        }
+        self.add(AgingEvent::OutageEnds);
+        self.pass(HOUR);
+    }
+
+    /// One member, all mirrors, or the seeds too have lost their route, and a tag may change meanwhile.
+    fn lose_routes(&mut self) {
+        let Some(tag) = self.held_tag() else { return };
+        let node = self.any_node();
+        let members = match self.random.below(4) {
+            0 => vec![Member::Mirror(node)],
+            1 => vec![self.any_member()],
+            2 => self
+                .model
+                .nodes
+                .iter()
+                .copied()
+                .map(Member::Mirror)
+                .collect(),
+            _ => self.model.members().collect(),
+        };
+        self.add(AgingEvent::Disturb(members, Disturbance::WithoutRoute));
+        if self.random.percent(30) {
+            self.pass(RENEWED_WITHIN);
+        }
+        match self.random.below(4) {
+            0 => {}
+            1 => self.add(AgingEvent::Withdraw(Withdrawal::DeleteTag(tag))),
+            _ => _ = self.push(tag, None),
+        }
+        self.pull(node, DrawnName::Tag(tag));
+        if self.random.percent(50) {
+            self.add(AgingEvent::Check(node));
+        }
+        self.add(AgingEvent::Recover);
+        self.pass(HOUR);
+    }
+
+    /// A listed repository takes the word of any one node, so the lie is about another one.
+    fn lie(&mut self) {
+        let mut tags = Vec::from_iter(self.model.pushed.keys().copied());
+        tags.retain(|tag| {
+            let DrawnRepository {
+                registry, access, ..
+            } = tag.repository;
+            access != Access::Listed && self.model.lied_about.is_none_or(|it| it == registry)
+        });
+        let tag = self.random.pick(&tags);
+        self.add(AgingEvent::Lie(tag));
+    }
+
+    /// A tag that a node has pulled, and that may change.
+    fn held_tag(&mut self) -> Option<DrawnTag> {
+        if self.random.percent(70) {
+            return self.changing_tag();
+        }
+        let (image, holder) = (self.push_private(Access::Listed), self.any_node());
+        self.pull(holder, image.by_tag());
+        Some(image.tag)
     }
 
     /// The runtime does not request the base layer for the second image.
@@ -440,7 +509,7 @@ impl AgingDrawing {
         let (image, holder, other) = (self.push_private(access), self.any_node(), self.any_node());
         self.pull(holder, image.by_tag());
         let login = self.random.pick(&[Login::Anonymous, Login::Stranger]);
-        self.add(AgingEvent::RefusedPull(other, image.by_tag(), login));
+        self.pull_as(other, image.by_tag(), login);
     }
 
     fn roll_out_private(&mut self) {
@@ -466,11 +535,7 @@ impl AgingDrawing {
         );
         self.pull(holder, image.by_tag());
         self.add(AgingEvent::Withdraw(Withdrawal::DeleteTag(image.tag)));
-        self.add(AgingEvent::RefusedPull(
-            witness,
-            image.by_tag(),
-            Login::Member,
-        ));
+        self.pull(witness, image.by_tag());
     }
 
     /// Its base is one of its own, or that of public images. Before the install, a node proves only those of its own images.
@@ -513,6 +578,18 @@ impl AgingDrawing {
             let (image, node) = (self.push(tag, None), self.any_node());
             self.pull(node, image.by_tag());
         }
+    }
+
+    /// A tag returns to an image that nodes still hold.
+    fn roll_back(&mut self) {
+        let Some(tag) = self.changing_tag() else {
+            return;
+        };
+        let old = self.model.pushed[&tag];
+        self.push(tag, None);
+        self.pull_on_some_nodes(old.by_tag());
+        self.add(AgingEvent::Push(old));
+        self.pull_on_some_nodes(old.by_tag());
     }
 
     /// A runtime does not request the base layer again, so the second registry never sends it for a pull.
@@ -593,7 +670,7 @@ impl AgingDrawing {
     /// The tag may have moved on, as when a registry removes untagged images.
     fn delete_image(&mut self) {
         let tag = self.changing_tag();
-        if let Some(image) = tag.and_then(|tag| self.model.last_named(tag)) {
+        if let Some(image) = tag.and_then(|tag| self.model.last_image(DrawnName::Tag(tag))) {
             self.changing.retain(|tag| *tag != image.tag);
             self.add(AgingEvent::Withdraw(Withdrawal::DeleteImage(image)));
         }
@@ -601,13 +678,9 @@ impl AgingDrawing {
 
     fn withdraw(&mut self, withdrawal: Withdrawal, tag: DrawnTag) {
         self.add(AgingEvent::Withdraw(withdrawal));
-        let Some(name) = self.model.last_named(tag).map(|image| image.by_tag()) else {
-            return;
-        };
-        let holders = self.model.holders(name);
-        if !holders.is_empty() && self.random.percent(50) {
-            let node = self.random.pick(&holders);
-            self.add(AgingEvent::RefusedPull(node, name, Login::Anonymous));
+        if self.random.percent(50) {
+            let node = self.any_node();
+            self.pull(node, DrawnName::Tag(tag));
         }
     }
 
@@ -617,9 +690,10 @@ impl AgingDrawing {
         let new = self.join(old.runtime, Vec::new());
         for image in Vec::from_iter(self.model.pushed.values().copied()) {
             let name = image.by_tag();
-            let was_running =
-                self.model.holders(name).contains(&old) && image.kind == ImageKind::Ordinary;
-            if was_running && !self.model.is_withdrawn(name) && self.random.percent(60) {
+            let was_running = self.model.held.contains(&(Member::Mirror(old), image))
+                && image.kind == ImageKind::Ordinary
+                && !self.model.is_withdrawn(name, image);
+            if was_running && (self.system.contains(&image) || self.random.percent(60)) {
                 self.pull(new, name);
             }
         }
@@ -647,11 +721,11 @@ impl AgingDrawing {
         nodes.retain(|it| it.runtime != RuntimeKind::DiscardingContainerd);
         let node = self.random.pick(&nodes);
         self.add(AgingEvent::Disturb(
-            Member::Mirror(node),
+            vec![Member::Mirror(node)],
             Disturbance::Expired,
         ));
-        self.add(AgingEvent::CheckAlone(node));
-        self.add(AgingEvent::Recover(Member::Mirror(node)));
+        self.add(AgingEvent::Check(node));
+        self.add(AgingEvent::Recover);
     }
 
     fn replace_seed(&mut self) {
@@ -666,9 +740,7 @@ impl AgingDrawing {
     }
 
     fn restart_all(&mut self) {
-        let mirrors = self.model.nodes.iter().copied().map(Member::Mirror);
-        let members = self.model.seeds.iter().copied().chain(mirrors);
-        self.add(AgingEvent::Restart(members.collect()));
+        self.add(AgingEvent::Restart(self.model.members().collect()));
     }
 
     fn pass(&mut self, time: Duration) {
@@ -676,7 +748,13 @@ impl AgingDrawing {
     }
 
     fn pull(&mut self, node: DrawnNode, name: DrawnName) {
-        self.add(AgingEvent::Pull(node, name, name.repository().login()));
+        self.pull_as(node, name, DrawnPull::of_workload(node, name).login);
+    }
+
+    fn pull_as(&mut self, node: DrawnNode, name: DrawnName, login: Login) {
+        let pull = DrawnPull { node, name, login };
+        self.add(AgingEvent::Pull(pull));
+        self.model.assume_pull(pull);
     }
 
     fn pull_on_some_nodes(&mut self, name: DrawnName) {
@@ -747,7 +825,7 @@ impl AgingDrawing {
     fn changing_tag(&mut self) -> Option<DrawnTag> {
         let model = &self.model;
         self.changing
-            .retain(|tag| !model.is_withdrawn(model.pushed[tag].by_tag()));
+            .retain(|tag| !model.is_withdrawn(DrawnName::Tag(*tag), model.pushed[tag]));
         (!self.changing.is_empty()).then(|| self.random.pick(&self.changing))
     }
 

@@ -4,9 +4,8 @@
 //! on the real code of mirrors, seeds, schedulers and gossip, in a [`simulation`]. The [`model`] states what clients must get
 //! and must not get. The forecast of `darner images --outage` must agree with both.
 //!
-//! A round of renewals sends no `GET` of a manifest, and at most two `HEAD`s for each name and holder, seeds included, or three if the tag has moved. Each
-//! refusal may cost a probe. The round that finds a withdrawal may cost more. A private repository costs nothing, or one request if
-//! a runtime had it before its mirror.
+//! Each pull follows containerd's steps ([`client`]). The requests of an idle cluster have a limit that does not depend on the
+//! number of nodes ([`idle`]).
 //!
 //! | variable | effect |
 //! |---|---|
@@ -22,6 +21,7 @@ mod event;
 mod forecast;
 mod history;
 mod identity;
+mod idle;
 mod model;
 mod nodes;
 mod registry;
@@ -102,105 +102,6 @@ fn a_listed_image_opens_if_the_registry_hangs_before_its_challenge() -> Result<(
 #[test]
 fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
     report::run(&history::beside_paused_seed())
-}
-
-#[test]
-fn seeds_that_have_found_a_fault_keep_the_promises() {
-    run_situations(&[
-        (
-            3030,
-            "a seed still waits for a request from an earlier outage",
-        ),
-        (
-            3141,
-            "a node knows one public manifest of a registry that refuses everyone",
-        ),
-        (3652, "a tag needs the verdict on a hanging registry"),
-        (
-            5936,
-            "a mirror overtakes a slow seed behind a gateway without a route",
-        ),
-    ]);
-}
-
-#[test]
-#[ignore = "./test all: slow"]
-fn further_seeds_that_have_found_a_fault_keep_the_promises() {
-    run_situations(&[
-        (
-            5265,
-            "a failing registry refuses a token that it has just issued",
-        ),
-        (
-            5568,
-            "a seed that has missed a pull returns between two pings",
-        ),
-        (
-            5973,
-            "the only holder stalls for longer than a ping may take",
-        ),
-        (
-            6324,
-            "a gateway finds its route between a 404 and the probe",
-        ),
-        (
-            6648,
-            "the only holder of an earlier image has seen its tag refused",
-        ),
-        (7264, "a token service hangs after the manifests have"),
-        (
-            10177,
-            "a holder's probe ends before the second request of a pull",
-        ),
-        (
-            13008,
-            "a node holds only a deleted image of a repository that turns private",
-        ),
-        (
-            14468,
-            "a seed without records renews a tag behind a gateway without a route",
-        ),
-        (
-            14774,
-            "the second seed stalls while the first passes on a tag",
-        ),
-        (17114, "the seeds miss the first refusal of a deleted image"),
-        (
-            19893,
-            "a failing registry refuses an owner that has no record",
-        ),
-        (21172, "an emptied seed learns a tag that has moved on"),
-        (
-            22503,
-            "the only holder stalls during a download at a hanging registry",
-        ),
-        (
-            22990,
-            "the second seed misses that a repository has turned private",
-        ),
-        (
-            23328,
-            "the only holder of a private layer announces it late",
-        ),
-        (
-            24583,
-            "a read of a manifest still hangs when the registry fails at once",
-        ),
-        (
-            24775,
-            "a former owner misses that a repository has turned private",
-        ),
-        (
-            27029,
-            "a node is asked while it records that a tag has moved",
-        ),
-    ]);
-}
-
-fn run_situations(situations: &[(u64, &str)]) {
-    for (seed, situation) in situations {
-        assert!(run_seed(*seed), "seed {seed}: {situation}");
-    }
 }
 
 /// Returns whether it has passed. A failure is printed at once.

@@ -27,7 +27,7 @@ use darner_service::shutdown::ProcessShutdown;
 use tempfile::TempDir;
 
 use crate::event::{
-    Disturbance, DrawnNode, HUB, Member, Opening, REGISTRIES, RuntimeKind, Topology,
+    Disturbance, DrawnNode, FOREIGN, HUB, Member, Opening, REGISTRIES, RuntimeKind, Topology,
 };
 use crate::identity::{CLUSTER_KEY, EXPIRED_AGE_SECONDS, FixedCertificate};
 use crate::runtime::AgingRuntime;
@@ -52,6 +52,8 @@ pub(super) struct AgingNodes {
     pub(super) runtimes: BTreeMap<DrawnNode, AgingRuntime>,
     pub(super) topology: Topology,
     opening: Opening,
+    /// The registry that the liar takes the foreign one for.
+    lied_about: Option<&'static str>,
     last_address: u8,
     folder: TempDir,
 }
@@ -78,6 +80,7 @@ impl AgingNodes {
             runtimes: BTreeMap::new(),
             topology,
             opening,
+            lied_about: None,
             last_address: 0,
             folder: tempfile::tempdir()?,
         };
@@ -98,6 +101,13 @@ impl AgingNodes {
     pub(super) fn join(&mut self, node: DrawnNode, runtime: AgingRuntime) -> Result<()> {
         self.runtimes.insert(node, runtime);
         self.start_at_new_address(Member::Mirror(node))
+    }
+
+    pub(super) fn start_liar(&mut self, registry: &'static str) -> Result<()> {
+        if self.lied_about.replace(registry).is_none() {
+            self.start_at_new_address(Member::Liar)?;
+        }
+        Ok(())
     }
 
     pub(super) fn leave(&mut self, node: DrawnNode) -> Result<()> {
@@ -161,7 +171,7 @@ impl AgingNodes {
         let pace = match how {
             Some(Disturbance::Slow(stall)) => Pace::Slow(stall),
             Some(Disturbance::Frozen) => Pace::Frozen,
-            Some(Disturbance::Partitioned | Disturbance::Expired) | None => Pace::Normal,
+            _ => Pace::Normal,
         };
         self.simulation.set_pace(address, pace);
         let is_partitioned = how == Some(Disturbance::Partitioned);
@@ -170,12 +180,8 @@ impl AgingNodes {
             .set_partitioned(address, is_partitioned);
     }
 
-    pub(super) fn front_end(&self, node: DrawnNode) -> SocketAddr {
-        (
-            self.members[&Member::Mirror(node)].address,
-            FRONT_END.port(),
-        )
-            .into()
+    pub(super) fn front_end(&self, mirror: Member) -> SocketAddr {
+        (self.members[&mirror].address, FRONT_END.port()).into()
     }
 
     pub(super) fn has_evicted(&self, node: DrawnNode) -> bool {
@@ -272,9 +278,11 @@ impl AgingNodes {
         }
         writeln!(text, "store.capacity = {capacity}")?;
         for registry in REGISTRIES {
+            let lies = member == Member::Liar && self.lied_about == Some(registry);
+            let host = if lies { FOREIGN } else { registry };
             writeln!(
                 text,
-                "[[upstream]]\nname = '{registry}'\nurl = 'https://{registry}'"
+                "[[upstream]]\nname = '{registry}'\nurl = 'https://{host}'"
             )?;
             writeln!(text, "public_registry = {}", registry == HUB)?;
         }
@@ -303,7 +311,7 @@ impl AgingNodes {
 
 fn role(member: Member) -> Role {
     match member {
-        Member::Mirror(_) => Role::Mirror,
+        Member::Mirror(_) | Member::Liar => Role::Mirror,
         Member::Seed(_) => Role::Seed,
     }
 }

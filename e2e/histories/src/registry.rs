@@ -1,11 +1,14 @@
 //! Mock registries that demand tokens, as Docker Hub does, and have every kind of outage.
 //!
 //! While they work, they also give clients the responses of an outage, for the [`PROVOKING`] repositories and a malformed token.
+//! They know a mirror by the name of its process, so that it can lose its route while its runtime keeps one.
 
 use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use darner_mock::{InjectedFault, MockRequest, MockResponse, RegistryContent};
 use futures_util::future::BoxFuture;
@@ -15,9 +18,12 @@ use parking_lot::Mutex;
 use rustls::CertificateError;
 use tokio::time::sleep;
 
-use crate::event::{Access, DrawnRepository, Login, Outage, OutageKind, REGISTRIES};
-use crate::simulation::OutsideServers;
+use crate::event::{
+    Access, DrawnRepository, FOREIGN, Login, Member, Outage, OutageKind, REGISTRIES,
+};
+use crate::simulation::{OutsideServers, host_name};
 
+const HOSTS: [&str; 3] = [REGISTRIES[0], REGISTRIES[1], FOREIGN];
 const MEMBER_TOKEN: &str = "token-of-a-member";
 const STRANGER_TOKEN: &str = "token-of-a-stranger";
 const ANONYMOUS_TOKEN: &str = "token-without-an-account";
@@ -29,11 +35,12 @@ const TOKEN_PATH: &str = "/token";
 /// The time of a request to a registry in the same region.
 const LATENCY: Duration = Duration::from_millis(2);
 
-/// In the order of [`REGISTRIES`].
+/// In the order of [`HOSTS`].
 #[derive(Default)]
 pub(super) struct Registries {
-    contents: [RegistryContent; 2],
-    states: Mutex<[FailingState; 2]>,
+    contents: [RegistryContent; 3],
+    states: Mutex<[FailingState; 3]>,
+    without_route: Mutex<Vec<String>>,
     /// An outage, and the number of requests that are answered before it.
     coming: Mutex<Option<(Outage, usize)>>,
 }
@@ -46,18 +53,28 @@ struct FailingState {
 }
 
 impl Login {
-    pub(super) fn token(self) -> Option<&'static str> {
-        match self {
-            Self::Anonymous => None,
-            Self::Member => Some(MEMBER_TOKEN),
-            Self::Stranger => Some(STRANGER_TOKEN),
-            Self::Malformed => Some(MALFORMED_TOKEN),
-        }
+    /// The `Authorization` header for a token service.
+    pub(super) fn credentials(self) -> Option<String> {
+        let basic = || format!("Basic {}", STANDARD.encode(format!("{self:?}:password")));
+        (self != Self::Anonymous).then(basic)
     }
 }
 
+fn token_for(request: &MockRequest) -> &'static str {
+    let tokens = [
+        (Login::Member, MEMBER_TOKEN),
+        (Login::Stranger, STRANGER_TOKEN),
+        (Login::Malformed, MALFORMED_TOKEN),
+    ];
+    let sent = Some(request.header("authorization"));
+    let found = tokens
+        .iter()
+        .find(|it| it.0.credentials().as_deref() == sent);
+    found.map_or(ANONYMOUS_TOKEN, |it| it.1)
+}
+
 fn position(registry: &str) -> Option<usize> {
-    REGISTRIES.iter().position(|it| *it == registry)
+    HOSTS.iter().position(|it| *it == registry)
 }
 
 fn position_of(repository: DrawnRepository) -> usize {
@@ -71,6 +88,14 @@ impl Registries {
             self.make_private(repository);
         }
         &self.contents[position_of(repository)]
+    }
+
+    pub(super) fn foreign_content(&self) -> &RegistryContent {
+        &self.contents[REGISTRIES.len()]
+    }
+
+    pub(super) fn cut_routes(&self, members: &[Member]) {
+        *self.without_route.lock() = members.iter().map(Member::to_string).collect();
     }
 
     pub(super) fn make_private(&self, repository: DrawnRepository) {
@@ -112,7 +137,7 @@ impl Registries {
     pub(super) fn set_outage(&self, outage: Option<Outage>) {
         *self.coming.lock() = None;
         for (position, state) in self.states.lock().iter_mut().enumerate() {
-            state.outage = outage.map(|kinds| kinds[position]);
+            state.outage = outage.and_then(|kinds| kinds.get(position).copied());
         }
     }
 
@@ -121,6 +146,9 @@ impl Registries {
     }
 
     fn receive(&self, request: Request<Bytes>) -> io::Result<MockResponse> {
+        if self.without_route.lock().contains(&host_name()) {
+            return Err(io::ErrorKind::HostUnreachable.into());
+        }
         let coming = *self.coming.lock();
         match coming {
             Some((outage, 0)) => self.set_outage(Some(outage)),
@@ -143,7 +171,7 @@ impl Registries {
             _ => {}
         }
         head.headers
-            .insert(HOST, HeaderValue::from_static(REGISTRIES[position]));
+            .insert(HOST, HeaderValue::from_static(HOSTS[position]));
         let request = MockRequest {
             method: head.method,
             path: head.uri.path().to_owned(),
@@ -153,6 +181,15 @@ impl Registries {
             before: state.requests.len(),
         };
         let mut response = state.respond(&self.contents[position], &request);
+        match state.outage {
+            Some(OutageKind::Slow(delay)) => response.after = delay,
+            Some(OutageKind::SlowManifests(delay))
+                if request.is_manifest() && state.admits(&request) =>
+            {
+                response.after = delay;
+            }
+            _ => {}
+        }
         let length = response.body.len().into();
         response.headers.entry(CONTENT_LENGTH).or_insert(length);
         if request.is_head() {
@@ -183,7 +220,10 @@ impl FailingState {
         let empty_challenge = || MockResponse::refusal(401).with("www-authenticate", "");
         let token = request.header("authorization").strip_prefix("Bearer ");
         let repository = repository_of(request).filter(|_| token.is_some());
-        match (self.outage, request.path == TOKEN_PATH) {
+        match (
+            self.outage.filter(|it| !it.is_slow()),
+            request.path == TOKEN_PATH,
+        ) {
             (Some(OutageKind::RefusesAddresses), _) => {
                 MockResponse::typed(403, "text/html", "Forbidden")
             }
@@ -194,7 +234,7 @@ impl FailingState {
                 MockResponse::typed(404, "text/plain", "404 page not found\n")
             }
             (_, true) => {
-                let token = format!(r#"{{"token":"{ANONYMOUS_TOKEN}","expires_in":300}}"#);
+                let token = format!(r#"{{"token":"{}","expires_in":300}}"#, token_for(request));
                 MockResponse::typed(200, "application/json", token)
             }
             (Some(OutageKind::RepositoriesHang), false) if repository_of(request).is_some() => {
@@ -243,6 +283,11 @@ fn challenge(request: &MockRequest) -> MockResponse {
     let host = request.header("host");
     let scope = repository_of(request).map(|it| format!(r#",scope="repository:{it}:pull""#));
     let scope = scope.unwrap_or_default();
-    let challenge = format!(r#"Bearer realm="https://{host}{TOKEN_PATH}",service="aged"{scope}"#);
+    let error = match request.header("authorization") {
+        "" => "",
+        _ => r#",error="insufficient_scope""#,
+    };
+    let challenge =
+        format!(r#"Bearer realm="https://{host}{TOKEN_PATH}",service="aged"{scope}{error}"#);
     MockResponse::refusal(401).with("www-authenticate", challenge)
 }

@@ -1,6 +1,6 @@
 //! Carries out the events of a history, and collects what breaks a promise.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,17 +8,19 @@ use anyhow::{Context as _, Result, ensure};
 use darner_api::outage::OutageVerdict;
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
 use futures_util::future::join_all;
+use tokio::time::timeout;
 
 use crate::check::{NodeClients, Violation};
+use crate::client::RuntimeClient;
 use crate::event::{
-    Access, AgingEvent, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnRepository, ImageKind,
-    Login, Member, Opening, Outage, OutageKind, REGISTRIES, Topology, Withdrawal,
+    Access, AgingEvent, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnPull, DrawnTag,
+    ImageKind, Login, Member, Opening, Outage, OutageKind, Topology, Withdrawal,
 };
-use crate::forecast;
-use crate::model::{ClusterModel, Expectation};
+use crate::model::{ClusterModel, Promise, RENEWED_WITHIN};
 use crate::nodes::{AgingNodes, SMALL_STORE};
 use crate::registry::Registries;
 use crate::runtime::AgingRuntime;
+use crate::{forecast, idle};
 
 /// Large enough to be shared if it is private.
 const LAYER_SIZE: usize = 40 << 10;
@@ -28,8 +30,11 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(6);
 const ANNOUNCED_WITHIN: Duration = Duration::from_millis(500);
 /// The same beside a disturbed member, for which the proof of a shared base layer may wait.
 const ANNOUNCED_BESIDE_DISTURBANCE: Duration = Duration::from_secs(10);
+/// Nodes order two pulls only as exactly as a member responds on time. So a tag moves no sooner than this after a pull.
+const BETWEEN_RELEASES: Duration = Duration::from_secs(3);
 /// The nodes have done by then what a jump of the clocks has made due.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(4);
+const LIE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct HistoryReplay {
     nodes: AgingNodes,
@@ -40,7 +45,6 @@ pub(super) struct HistoryReplay {
     settled_at: Duration,
     /// The same for the last pull.
     announced_at: Duration,
-    has_hung: bool,
 }
 
 impl HistoryReplay {
@@ -53,7 +57,6 @@ impl HistoryReplay {
             model: ClusterModel::new(topology, opening),
             settled_at: NOTICED_WITHIN,
             announced_at: Duration::ZERO,
-            has_hung: false,
         })
     }
 
@@ -63,20 +66,18 @@ impl HistoryReplay {
 
     /// After an error, the history cannot go on.
     pub(super) fn apply(&mut self, event: &AgingEvent) -> Result<Vec<Violation>> {
-        let limits = self.model.renewal_limits();
-        let rejoined_within = self.rejoined_within();
-        let was_expired = |member| self.model.disturbed.get(&member) == Some(&Disturbance::Expired);
-        if let AgingEvent::Recover(member) = *event
-            && was_expired(member)
-        {
-            self.nodes.renew_certificate(member)?;
+        if let AgingEvent::Recover = event {
+            self.recover()?;
         }
-        self.record(event);
+        self.model.apply(event);
         match *event {
             AgingEvent::Push(image) => self.push(image)?,
             AgingEvent::Withdraw(withdrawal) => self.withdraw(withdrawal),
             AgingEvent::Join(node, ref images) => self.join(node, images)?,
-            AgingEvent::Leave(node) => self.change_members(|it| it.leave(node))?,
+            AgingEvent::Leave(node) => {
+                self.settle();
+                self.change_members(|it| it.leave(node))?;
+            }
             AgingEvent::Restart(ref members) => {
                 self.change_members(|nodes| members.iter().try_for_each(|it| nodes.restart(*it)))?;
             }
@@ -85,48 +86,28 @@ impl HistoryReplay {
                 number,
                 keeps_store,
             } => {
+                self.settle();
                 self.change_members(|it| it.replace_seed(Member::Seed(number), keeps_store))?;
             }
             AgingEvent::LoseManager(member) => {
                 self.change_members(|it| it.fix_certificate(member, false))?;
             }
-            AgingEvent::Disturb(member, Disturbance::Expired) => {
-                self.settle();
-                self.change_members(|it| it.fix_certificate(member, true))?;
-            }
-            AgingEvent::Disturb(member, how) => {
-                self.settle();
-                self.nodes.disturb(member, Some(how));
-            }
-            AgingEvent::Recover(member) => {
-                self.nodes.disturb(member, None);
-                self.settled_at = self.now() + rejoined_within;
-                self.settle();
-            }
-            AgingEvent::Pull(node, name, login) => self.pull(node, name, login)?,
-            AgingEvent::RefusedPull(node, name, login) => {
-                self.pass_until(self.settled_at);
-                let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
-                return Ok(self
-                    .nodes
-                    .simulation
-                    .run(clients.check_withheld(name, login, &[])));
-            }
+            AgingEvent::Disturb(ref members, how) => self.disturb(members, how)?,
+            AgingEvent::Recover => {}
+            AgingEvent::Lie(tag) => self.lie(tag)?,
+            AgingEvent::Pull(pull) => return self.pull(pull),
             AgingEvent::StoreOverflows(node) => {
                 ensure!(
                     self.nodes.has_evicted(node),
                     "the store has evicted nothing"
                 );
             }
-            AgingEvent::TimePasses(time) => return Ok(self.pass(time, &limits)),
+            AgingEvent::TimePasses(time) => return Ok(self.pass(time)),
             AgingEvent::RolloutIntoOutage {
-                ref nodes,
-                image,
+                tag,
                 requests,
                 outage,
-            } => {
-                self.roll_out(nodes, image, requests, outage);
-            }
+            } => return Ok(self.roll_out(tag, requests, outage)),
             AgingEvent::OutageBegins(outage) => {
                 self.settle();
                 self.registries.set_outage(Some(outage));
@@ -136,42 +117,45 @@ impl HistoryReplay {
                 self.settled_at = self.now() + NOTICED_WITHIN;
             }
             AgingEvent::Forecast(node) => return self.check_forecast(node),
-            AgingEvent::Check(node) => {
-                self.settle();
-                return Ok(self.check(node));
-            }
-            AgingEvent::CheckAlone(node) => {
-                self.settle();
-                return Ok(self.check_alone(node));
-            }
+            AgingEvent::Check(node) => return Ok(self.check(node)),
         }
         Ok(Vec::new())
     }
 
-    fn record(&mut self, event: &AgingEvent) {
-        self.model.apply(event);
-        self.has_hung |= self
-            .model
-            .outage
-            .into_iter()
-            .flatten()
-            .any(OutageKind::hangs);
+    fn disturb(&mut self, members: &[Member], how: Disturbance) -> Result<()> {
+        self.settle();
+        for &member in members {
+            match how {
+                Disturbance::Expired => {
+                    self.change_members(|it| it.fix_certificate(member, true))?
+                }
+                Disturbance::WithoutRoute => self.registries.cut_routes(members),
+                _ => self.nodes.disturb(member, Some(how)),
+            }
+        }
+        Ok(())
     }
 
-    /// Gossip tries every ten seconds to reach a member that it has given up.
-    fn rejoined_within(&self) -> Duration {
-        let is_given_up = self
-            .model
-            .disturbed
-            .keys()
-            .any(|it| !self.model.responds(*it));
-        match self.nodes.topology {
-            Topology::WithoutServers if is_given_up => NOTICED_WITHIN + Duration::from_secs(10),
-            _ => NOTICED_WITHIN,
+    fn recover(&mut self) -> Result<()> {
+        let mut rejoined_within = NOTICED_WITHIN;
+        self.registries.cut_routes(&[]);
+        for (&member, &how) in &self.model.disturbed {
+            if how == Disturbance::Expired {
+                self.nodes.renew_certificate(member)?;
+            }
+            self.nodes.disturb(member, None);
+            // Gossip tries every ten seconds to reach a member that it has given up.
+            if self.nodes.topology == Topology::WithoutServers && !self.model.is_reachable(member) {
+                rejoined_within += Duration::from_secs(10);
+            }
         }
+        self.settled_at = self.now() + rejoined_within;
+        self.settle();
+        Ok(())
     }
 
     fn change_members(&mut self, change: impl FnOnce(&mut AgingNodes) -> Result<()>) -> Result<()> {
+        self.pass_until(self.announced_at);
         change(&mut self.nodes)?;
         self.settled_at = self.now() + NOTICED_WITHIN;
         Ok(())
@@ -188,6 +172,9 @@ impl HistoryReplay {
     }
 
     fn push(&mut self, image: DrawnImage) -> Result<()> {
+        if self.images.keys().any(|it| it.tag == image.tag) {
+            self.pass_until(self.settled_at.max(self.announced_at + BETWEEN_RELEASES));
+        }
         let own = |size| GeneratedLayer::file(&format!("image-{}", image.number), size);
         let layers = if image.kind == ImageKind::Filler {
             vec![own(SMALL_STORE / 4)]
@@ -207,7 +194,8 @@ impl HistoryReplay {
         Ok(())
     }
 
-    fn withdraw(&self, withdrawal: Withdrawal) {
+    fn withdraw(&mut self, withdrawal: Withdrawal) {
+        self.settle();
         match withdrawal {
             Withdrawal::DeleteTag(tag) => {
                 let content = self.registries.content(tag.repository);
@@ -232,16 +220,60 @@ impl HistoryReplay {
         self.change_members(|it| it.join(node, runtime))
     }
 
-    fn pull(&mut self, node: DrawnNode, name: DrawnName, login: Login) -> Result<()> {
+    fn lie(&mut self, tag: DrawnTag) -> Result<()> {
+        let (repository, kind) = (tag.repository, ImageKind::Foreign);
+        let layers = [GeneratedLayer::file("foreign", LAYER_SIZE)];
+        let name = repository.name();
+        let pushed =
+            ImageMaker::new(self.registries.foreign_content(), &name).push(&tag.name(), &layers);
+        self.change_members(|it| it.start_liar(repository.registry))?;
+        self.settle();
+        let (mirror, name) = (
+            self.nodes.front_end(Member::Liar),
+            (repository.registry, name),
+        );
+        let mut client = RuntimeClient::new(mirror, &self.registries, name, Login::Anonymous);
+        let pull = async {
+            client.resolve(&tag.name()).await?;
+            let mut runtime = AgingRuntime::default();
+            runtime
+                .pull(&mut client, DrawnName::Tag(tag), &pushed)
+                .await
+        };
+        let pulled = self
+            .nodes
+            .simulation
+            .run(async { timeout(LIE_TIMEOUT, pull).await });
+        // The liar's clients are owed nothing.
+        tracing::info!(target: "darner_histories", ?pulled);
+        self.announced_at = self.now() + ANNOUNCED_WITHIN;
+        self.images.insert(
+            DrawnImage {
+                tag,
+                number: 0,
+                base: 0,
+                kind,
+            },
+            pushed,
+        );
+        Ok(())
+    }
+
+    fn pull(&mut self, pull: DrawnPull) -> Result<Vec<Violation>> {
         self.pass_until(self.settled_at);
-        let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
+        let (model, node) = (&self.model, pull.node);
+        let clients = NodeClients::new(&self.nodes, node, model, &self.registries, &self.images);
         let mut passing = AgingRuntime::default();
-        let runtime = match name.image.kind {
-            ImageKind::Filler => &mut passing,
+        let runtime = match model.direct(pull) {
+            Some(image) if image.kind == ImageKind::Filler => &mut passing,
             _ => self.nodes.runtimes.get_mut(&node).context("no such node")?,
         };
-        let pull = clients.pull(runtime, name, login, std::slice::from_ref(&name.image));
-        self.nodes.simulation.run(pull)?;
+        let promise = model.promise(pull);
+        let (outcome, violation) = self
+            .nodes
+            .simulation
+            .run(clients.pull(runtime, pull, &promise));
+        self.model.record_pull(pull, outcome);
         let is_disturbed = !self.model.disturbed.is_empty();
         self.announced_at = self.now()
             + if is_disturbed {
@@ -249,46 +281,40 @@ impl HistoryReplay {
             } else {
                 ANNOUNCED_WITHIN
             };
-        Ok(())
+        Ok(Vec::from_iter(violation))
     }
 
-    /// Any of the pulls may fail, or get an earlier image.
-    fn roll_out(
-        &mut self,
-        nodes: &[DrawnNode],
-        image: DrawnImage,
-        requests: usize,
-        outage: Outage,
-    ) {
+    /// Each pull is before the outage or in it, so it may get the new image, the last one, or none.
+    fn roll_out(&mut self, tag: DrawnTag, requests: usize, outage: Outage) -> Vec<Violation> {
         self.settle();
         self.registries.fail_after(requests, outage);
-        let (name, login) = (image.by_tag(), image.repository().login());
-        let clients = |node: &DrawnNode| {
-            (
-                *node,
-                NodeClients::new(&self.nodes, *node, &self.registries, &self.images),
-            )
+        let model = &self.model;
+        let clients = |it: &DrawnNode| {
+            NodeClients::new(&self.nodes, *it, model, &self.registries, &self.images)
         };
-        let clients = BTreeMap::from_iter(nodes.iter().map(clients));
-        let allowed = self.model.named(image.tag);
-        let pulls = self.nodes.runtimes.iter_mut().map(async |(node, runtime)| {
-            let pull = clients.get(node)?.pull(runtime, name, login, allowed);
-            Some((*node, pull.await.ok()?))
+        let clients = Vec::from_iter(self.nodes.runtimes.keys().map(clients));
+        let pulls = self.nodes.runtimes.iter_mut().zip(&clients);
+        let pulls = pulls.map(async |((node, runtime), clients)| {
+            let pull = DrawnPull::of_workload(*node, DrawnName::Tag(tag));
+            let promise = Promise {
+                allowed: [model.last_pulled(pull), vec![model.pushed[&tag]]].concat(),
+                must_succeed: false,
+            };
+            (pull, clients.pull(runtime, pull, &promise).await)
         });
-        let holders = self.nodes.simulation.run(join_all(pulls));
-        self.registries.set_outage(Some(outage));
-        for (node, pulled) in holders.into_iter().flatten() {
-            self.record(&AgingEvent::Pull(node, pulled.by_tag(), login));
+        let mut violations = Vec::new();
+        for (pull, (outcome, violation)) in self.nodes.simulation.run(join_all(pulls)) {
+            self.model.record_pull(pull, outcome);
+            violations.extend(violation);
         }
+        self.registries.set_outage(Some(outage));
+        self.model.fail(outage);
         self.announced_at = self.now() + ANNOUNCED_WITHIN;
+        violations
     }
 
     /// Moves the clocks, and returns the renewals that have cost too much.
-    fn pass(
-        &mut self,
-        time: Duration,
-        limits: &BTreeMap<DrawnRepository, usize>,
-    ) -> Vec<Violation> {
+    fn pass(&mut self, time: Duration) -> Vec<Violation> {
         self.settle();
         // A request that is still running at the jump would time out, which causes a probe. So the registries must be idle first.
         self.registries.forget_requests();
@@ -300,48 +326,11 @@ impl HistoryReplay {
         }
         self.nodes.simulation.jump(time);
         self.nodes.simulation.pass(CAUGHT_UP_WITHIN);
-        if self.model.outage.is_some() || !self.model.disturbed.is_empty() {
+        // Shorter steps follow disturbances, after which nodes catch up.
+        if !self.model.is_calm() || time < RENEWED_WITHIN {
             return Vec::new();
         }
-        let mut violations = Vec::new();
-        for (repository, max_heads) in limits {
-            let mut requests = self.registries.requests_about(*repository);
-            requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
-            let (heads, gets): (Vec<_>, Vec<_>) = requests
-                .iter()
-                .partition(|it| it.is_head() || self.names_deleted_image(&it.path));
-            let mut add = |text| violations.push(Violation::in_repository(*repository, text));
-            for get in gets {
-                add(format!("a renewal has sent GET {}", get.path));
-            }
-            if heads.len() > max_heads + self.registries.probes(repository.registry) {
-                let paths: Vec<_> = heads.iter().map(|it| &it.path).collect();
-                add(format!(
-                    "renewals may cost {max_heads} HEADs, but sent {paths:?}"
-                ));
-            }
-        }
-        let probes: usize = REGISTRIES.iter().map(|it| self.registries.probes(it)).sum();
-        let mut refused = Vec::new();
-        for repository in BTreeSet::from_iter(self.images.keys().map(|it| it.repository())) {
-            if self.model.is_private(repository) {
-                let requests = self.registries.requests_about(repository);
-                refused.extend(requests.into_iter().map(|it| it.path));
-            }
-        }
-        // After an outage, each node that has served held images probes until the registry is healthy.
-        if probes > refused.len() && !self.model.has_failed() {
-            let text = format!("the refusals of {refused:?} have caused {probes} probes");
-            violations.push(Violation::of_cluster(text));
-        }
-        violations
-    }
-
-    /// An owner confirms a deletion with a `GET`, which reads nothing. One that was away for the first refusal does so in a later round.
-    fn names_deleted_image(&self, path: &str) -> bool {
-        self.images.iter().any(|(image, pushed)| {
-            self.model.is_deleted(*image) && path.ends_with(&pushed.digest.to_string())
-        })
+        idle::check_requests(&self.model, &self.registries)
     }
 
     /// Each "yes" must hold, and no promised name may have a "no".
@@ -349,122 +338,59 @@ impl HistoryReplay {
         self.settle();
         let verdicts = forecast::verdicts(&mut self.nodes, &self.images)?;
         self.apply(&AgingEvent::OutageBegins([OutageKind::Unavailable; 2]))?;
-        let mut violations = Vec::new();
-        for (name, expectation) in self.model.expectations(node, Login::Anonymous) {
-            let is_promised =
-                matches!(&expectation, Expectation::Served(images) if *images == [name.image]);
-            let text = match verdicts.get(&name) {
-                None if is_promised && !name.is_digest => "the forecast lacks it".to_owned(),
-                Some((OutageVerdict::No, why)) if is_promised => format!("a wrong no: {why}"),
-                Some((OutageVerdict::Yes, _)) if expectation == Expectation::Withheld => {
-                    "a yes, although it must be withheld".to_owned()
-                }
+        let (model, login) = (&self.model, Login::Anonymous);
+        let (mut violations, mut promised) = (Vec::new(), Vec::new());
+        for &name in model.pulled.keys() {
+            let promise = model.promise(DrawnPull { node, name, login });
+            let (&[image], true) = (&promise.allowed[..], promise.must_succeed) else {
+                continue;
+            };
+            let text = match verdicts.get(&(name, image)) {
+                None if name == image.by_tag() => format!("the forecast lacks {name}"),
+                Some((OutageVerdict::No, why)) => format!("a wrong no for {name}: {why}"),
                 _ => continue,
             };
-            violations.push(Violation::of_name(name, text));
+            violations.push(Violation::of_image(image, text));
         }
-        let promised = verdicts.iter().filter(|(_, it)| it.0 == OutageVerdict::Yes);
-        // A seed does not report a layer whose manifest it lacks, so the tag's newest image may be whole after all.
-        let allowed = |name: &DrawnName| {
-            let newest = self
-                .model
-                .last_named(name.image.tag)
-                .filter(|_| !name.is_digest);
-            Vec::from_iter(newest.into_iter().chain([name.image]))
-        };
-        let promised = Vec::from_iter(promised.map(|(name, _)| (*name, allowed(name))));
-        let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
-        let failures = self
-            .nodes
-            .simulation
-            .run(clients.pull_all(&promised, Login::Anonymous));
-        let wrong = failures
-            .into_iter()
-            .map(|(name, error)| Violation::of_name(name, format!("a wrong yes: {error:#}")));
-        violations.extend(wrong);
+        for (&(name, image), _) in verdicts.iter().filter(|it| it.1.0 == OutageVerdict::Yes) {
+            let pull = DrawnPull { node, name, login };
+            let mut promise = model.promise(pull);
+            // A client that names the foreign image by its digest gets just that image.
+            if name == image.by_digest() && image.kind == ImageKind::Foreign {
+                continue;
+            }
+            promise.allowed.retain(|it| *it == image);
+            promise.must_succeed = true;
+            promised.push((pull, promise));
+        }
+        let clients = NodeClients::new(&self.nodes, node, model, &self.registries, &self.images);
+        for wrong in self.nodes.simulation.run(clients.pull_all(&promised)) {
+            let text = format!("a wrong yes: {}", wrong.text);
+            violations.push(Violation { text, ..wrong });
+        }
         Ok(violations)
     }
 
-    fn check_alone(&mut self, node: DrawnNode) -> Vec<Violation> {
-        let model = &self.model;
-        let names = model.pulls.iter().map(|(_, name)| *name);
-        let closed = BTreeSet::from_iter(names.filter(|it| model.is_closed(node, it.repository())));
-        let (served, closed) = (model.served_alone(node), Vec::from_iter(closed));
-        let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
-        let (failures, mut violations) = self.nodes.simulation.run(async {
-            tokio::join!(
-                clients.pull_all(&served, Login::Anonymous),
-                clients.check_closed(model, &closed)
-            )
-        });
-        let failures = failures.into_iter();
-        violations
-            .extend(failures.map(|(name, error)| Violation::of_name(name, format!("{error:#}"))));
-        violations
-    }
-
     fn check(&mut self, node: DrawnNode) -> Vec<Violation> {
-        let (mut served, mut withheld) = (Vec::new(), Vec::new());
-        for (name, expectation) in self.model.expectations(node, Login::Anonymous) {
-            match expectation {
-                Expectation::Served(images) => served.push((name, images)),
-                Expectation::ServedIfStored(seeds) => {
-                    if seeds
-                        .iter()
-                        .any(|it| self.nodes.stores(*it, &self.images[&name.image]))
-                    {
-                        served.push((name, vec![name.image]));
-                    }
-                }
-                Expectation::Withheld => withheld.push(name),
-            }
+        self.settle();
+        // Seeds keep only the content that nodes have requested, and may evict it.
+        self.model
+            .held
+            .retain(|it| !matches!(it.0, Member::Seed(_)));
+        for (image, content) in &self.images {
+            let is_stored = |it: &&Member| {
+                image.repository().access == Access::Public && self.nodes.stores(**it, content)
+            };
+            let seeds = self.model.seeds.iter().filter(is_stored);
+            self.model.held.extend(seeds.map(|it| (*it, *image)));
         }
-        let clients = NodeClients::new(&self.nodes, node, &self.registries, &self.images);
-        // A refusal names its cause, which depends on earlier requests that still hang and on slow members.
-        let is_comparable = |name: &&DrawnName| {
-            let repository = name.repository();
-            self.model.is_closed(node, repository)
-                && self.model.holders(**name).contains(&node)
-                && !self.has_hung
-                && self.model.disturbed.is_empty()
-        };
-        let compared = withheld.iter().rfind(is_comparable);
-        let simulation = &mut self.nodes.simulation;
-        let mut violations =
-            Vec::from_iter(compared.and_then(|it| {
-                simulation.run(clients.compare_refusals(*it, self.model.has_failed()))
-            }));
-        if self.model.outage.is_none() {
-            violations.extend(simulation.run(clients.provoke(&withheld)));
-        }
-        // The first pull on a node waits longest for a hanging registry. Other requests would show the hang sooner.
-        let waits_longest = |(name, _): &(DrawnName, _)| {
-            let failure = self.model.failure(name.repository());
-            failure.is_some_and(OutageKind::hangs) && !name.is_digest
-        };
-        let mut waiting =
-            Vec::from_iter((0..served.len()).filter(|at| waits_longest(&served[*at])));
-        // Nodes take turns to begin with a public and a private image.
-        waiting.sort_by_key(|at| {
-            self.model.is_private(served[*at].0.repository()) == node.number.is_multiple_of(2)
-        });
-        let first = waiting.first().map(|at| served.remove(*at));
-        if let Some((name, _)) = first.as_ref().filter(|_| self.model.disturbed.is_empty()) {
-            violations.extend(simulation.run(clients.check_first_wait(*name)));
-        }
-        let first_failures = simulation.run(clients.pull_all(first.as_slice(), Login::Anonymous));
-        let (failures, leaks) = simulation.run(async {
-            tokio::join!(
-                clients.pull_all(&served, Login::Anonymous),
-                clients.check_closed(&self.model, &withheld)
-            )
-        });
-        let of_members = self.model.served_only_to_members(node);
-        let of_members = simulation.run(clients.pull_all(&of_members, Login::Member));
-        let failures = [first_failures, failures, of_members].into_iter().flatten();
-        violations.extend(leaks);
-        violations
-            .extend(failures.map(|(name, error)| Violation::of_name(name, format!("{error:#}"))));
-        violations
+        let clients = NodeClients::new(
+            &self.nodes,
+            node,
+            &self.model,
+            &self.registries,
+            &self.images,
+        );
+        self.nodes.simulation.run(clients.check())
     }
 }

@@ -51,13 +51,18 @@ pub(super) fn run(history: &History) -> Result<()> {
     Ok(())
 }
 
-/// Leaves out the events of images that share neither repository nor base layer with the first violation.
+/// Leaves out the events of other repositories than that of the first violation, unless they share its base layer.
 fn story(done: &[(Duration, &AgingEvent)], violations: &[Violation]) -> Result<String> {
-    let matters = |event: &AgingEvent| match (event.subject(), violations[0].subject) {
-        (Some(of_event), Some(broken)) => {
-            of_event.0 == broken.0 || of_event.1.is_some() && of_event.1 == broken.1
-        }
-        _ => true,
+    let mut related = Vec::from_iter(violations[0].subject.map(|it| it.0));
+    let base = violations[0].subject.and_then(|it| it.1);
+    let subjects = done.iter().filter_map(|it| it.1.subject());
+    related.extend(
+        subjects
+            .filter(|it| base.is_some() && it.1 == base)
+            .map(|it| it.0),
+    );
+    let matters = |event: &AgingEvent| {
+        related.is_empty() || event.subject().is_none_or(|it| related.contains(&it.0))
     };
     let mut story = String::new();
     for (at, event) in done.iter().filter(|(_, event)| matters(event)) {

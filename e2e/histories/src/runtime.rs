@@ -12,7 +12,7 @@ use darner_proto::digest::Digest;
 use darner_service::clock::system_time;
 
 use crate::check::WrongContent;
-use crate::client::MirrorClient;
+use crate::client::RuntimeClient;
 use crate::event::{DrawnName, RuntimeKind};
 
 /// The default one has no content and no folder.
@@ -23,6 +23,8 @@ pub(super) struct AgingRuntime {
     discards_layers: bool,
     /// Also the layers that are only left unpacked.
     content: HashSet<Digest>,
+    /// The content that the registry has sent past a running mirror.
+    past_mirror: HashSet<Digest>,
     /// Each file of the folder, with each repository that lists it.
     labels: BTreeSet<(Digest, String)>,
     names: BTreeMap<String, Digest>,
@@ -50,27 +52,31 @@ impl AgingRuntime {
     /// Pulls the image that the name has resolved to.
     pub(super) async fn pull(
         &mut self,
-        client: &mut MirrorClient,
+        client: &mut RuntimeClient,
         name: DrawnName,
         image: &TestImage,
     ) -> Result<()> {
-        let repository = &image.repository;
         for (kind, blobs) in [("manifests", &image.manifests), ("blobs", &image.blobs)] {
             for blob in blobs {
                 if self.content.contains(&blob.digest) {
                     continue;
                 }
-                let path = format!("{repository}/{kind}/{}", blob.digest);
-                let answer = client.get(&path).await?;
-                let body = || String::from_utf8_lossy(&answer.body);
-                let status = answer.status;
-                ensure!(status == 200, "GET {path}: {status} {}", body());
-                ensure!(blob.digest.matches(&answer.body), WrongContent(path));
-                self.keep(blob, &answer.body)?;
+                let path = format!("{kind}/{}", blob.digest);
+                let bytes = client.fetch(&path).await?;
+                ensure!(blob.digest.matches(&bytes), WrongContent(path));
+                self.keep(blob, &bytes)?;
+                if client.has_bypassed_mirror {
+                    self.past_mirror.insert(blob.digest);
+                }
             }
         }
         self.label(name, image);
         Ok(())
+    }
+
+    pub(super) fn has_bypassed_mirror(&self, image: &TestImage) -> bool {
+        let mut blobs = image.manifests.iter().chain(&image.blobs);
+        blobs.any(|it| self.past_mirror.contains(&it.digest))
     }
 
     /// Takes an image from the registry, as before the mirror's install.
@@ -121,7 +127,7 @@ impl AgingRuntime {
     }
 
     fn label(&mut self, name: DrawnName, image: &TestImage) {
-        let repository = name.image.repository();
+        let repository = name.repository();
         for blob in image.manifests.iter().chain(&image.blobs) {
             if !self.discards(blob) {
                 self.labels.insert((blob.digest, repository.to_string()));
@@ -129,7 +135,8 @@ impl AgingRuntime {
         }
         // The CRI plugin names every image by its digest too.
         let by_digest = image.digest_reference(repository.registry);
-        let by_tag = (!name.is_digest).then(|| image.reference(repository.registry));
+        let by_tag =
+            matches!(name, DrawnName::Tag(_)).then(|| image.reference(repository.registry));
         for name in by_tag.into_iter().chain([by_digest]) {
             self.names.insert(name, image.digest);
         }
