@@ -54,8 +54,8 @@ openInOutage: []
 # Registries that count as down although they respond, as when a cloud issues no tokens. A 401 from them counts as a failure, so
 # nodes serve the public images that they hold, and the images of openInOutage. Remove the registries after the outage.
 assumeDown: []
-# Where seeds read a registry, nodes take its public tags only from the seeds, even while the registry is down. A compromised
-# mirror then cannot forge a tag, but a tag that no seed knows fails in an outage.
+# Where seeds read a registry, nodes take its public tags only from the seeds, even while the registry is down. Compromised
+# mirrors then cannot forge or withhold a tag, but a tag that no seed knows fails in an outage.
 tagsOnlyFromSeeds: false
 
 # The proxy through which mirrors and seeds reach registries. Give them the one that containerd has:

@@ -22,6 +22,18 @@
 //! | `PartialContent::write` | `store/src/partial/write.rs` | checks and writes a piece |
 //! | `DownloadFollower::span` | `download/src/follower.rs` | hands it to the response |
 //! | `finish` | `download/src/driver.rs` | checks the digest, and commits to the store |
+//!
+//! A `HEAD` for a tag takes this path:
+//!
+//! | function | in | does |
+//! |---|---|---|
+//! | `serve_at_entry` | `registry/src/entries.rs` | knows which of the runtime's two tries this is |
+//! | `ResolveCall::decide` | `content/src/resolve/call.rs` | takes the following steps |
+//! | `race_registry_and_time` | `content/src/resolve/wait.rs` | limits the wait for the client's own request, or for the look-up |
+//! | `race_owners_and_registry` | `resolve/src/names/lookup.rs` | overtakes a seed that takes long for the look-up |
+//! | `pass_on` | `content/src/resolve/response.rs` | lets a success stand, and has a refusal judged |
+//! | `cover` | `content/src/resolve/held.rs` | after a failure, searches the cluster and chooses a record |
+//! | `send_to_registry` | `registry/src/entries.rs` | has the runtime try the registry before it gets a held tag |
 
 mod control;
 pub mod frontends;

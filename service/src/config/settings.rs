@@ -109,7 +109,7 @@ settings! {
         /// Also mirrors registries that are neither built in nor configured, if `listen` is loopback. Seeds leave those
         /// in private networks to the mirrors until an operator preheats from them.
         unnamed_registries: bool = boolean().or(true),
-        /// Deadline for response headers or an error.
+        /// Deadline for response headers or an error. For a name that the cluster holds, the registry has 25 seconds.
         first_byte_timeout: Duration = time(parse::nonzero_duration).or("10s"),
         /// Concurrent requests; more wait. Responses sent from files do not count.
         max_requests: usize = number(1..=65_536).or(MAX_REQUESTS),
@@ -128,8 +128,8 @@ settings! {
         /// A directory with the optional files `open_in_outage` and `assume_down`, which add entries to those settings without
         /// a restart.
         outage_directory: PathBuf = path().or("/etc/darner-outage"),
-        /// Where seeds read a registry, takes its public tags only from them, even while it is down. Then a compromised mirror
-        /// cannot forge a tag, and a tag that no seed knows fails in an outage. Set it on all mirrors and seeds.
+        /// Where seeds read a registry, takes its public tags only from them, even while it is down. Then compromised mirrors
+        /// cannot forge or withhold a tag, and a tag that no seed knows fails in an outage. Set it on all mirrors and seeds.
         tags_only_from_seeds: bool = boolean().or(false),
     }
 

@@ -235,7 +235,13 @@ impl ReportScan<'_> {
                     StandingKind::Private | StandingKind::Imported => 0,
                 },
                 until_ms,
-                vouches: record.checked_ms > 0,
+                vouches: match (kind, &self.rules) {
+                    (StandingKind::Public, _) => self.public.tag_vouches(&repository, tag),
+                    (StandingKind::Private, Some(rules)) => {
+                        rules.private.store().tag_vouches(&repository, tag)
+                    }
+                    _ => record.checked_ms > 0,
+                },
                 is_blocked: service.blocked.tag(&repository, tag),
                 hides_public: kind == StandingKind::Private
                     && self

@@ -248,7 +248,7 @@ fn a_stored_tag_vouches_unless_it_is_marked() {
     // As 0.6.0 writes it after a renewal, with the tag's previous record.
     let mut old = with_protection(record(2).encode(), true);
     old.extend(7_u64.to_be_bytes());
-old.extend(record(1).encode());
+    old.extend(record(1).encode());
     let mut changes = vec![IndexChange::set(
         IndexTable::Tags,
         tag_key(&repository(0), &tag),
@@ -266,7 +266,7 @@ old.extend(record(1).encode());
     assert_eq!(reopened(&changes), (blob(2), 7, true));
     let mut records = StoreRecords::load(&index(&changes));
     changes.extend(records.mark_unvouched(&repository(0), &tag));
-assert_eq!(reopened(&changes), (blob(2), 7, false));
+    assert_eq!(reopened(&changes), (blob(2), 7, false));
     changes.extend(records.set_tag(&repository(0), &tag, &record(2), 8));
     assert_eq!(reopened(&changes), (blob(2), 7, true));
 }
