@@ -345,8 +345,8 @@ impl Resolver {
         })
     }
 
-    /// Upstream has refused a manifest to an anonymous client, in a request that began at `since`. Withdraws it, unless
-    /// upstream has sent it since. A look-up cannot find that out while a rate limit stops `GET` and not `HEAD`.
+    /// Withdraws a manifest that upstream has refused in a request which began at `since`, unless upstream has sent it since. A
+    /// look-up cannot find that out while a rate limit stops its requests.
     pub fn withdraw_unless_sent<'a>(
         &'a self,
         repository: &'a Repository,
@@ -354,13 +354,22 @@ impl Resolver {
         since: Instant,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let ResolveTarget::Manifest(Reference::Digest(digest)) = target else {
-                return;
-            };
             let records = &self.nodes.records;
-            let age = records.confirmed_for(repository, digest).await;
+            let age = match target {
+                ResolveTarget::Manifest(Reference::Digest(digest)) => {
+                    records.confirmed_for(repository, digest).await
+                }
+                ResolveTarget::Manifest(Reference::Tag(_)) => None,
+                ResolveTarget::Blob(_) => return,
+            };
             if age.is_none_or(|age| age > since.elapsed())
-                && records.withdraw(repository, target, now_ms()).await
+                && records
+                    .withdraw(
+                        repository,
+                        target,
+                        now_ms().saturating_sub(freshness::millis(since.elapsed())),
+                    )
+                    .await
             {
                 self.nodes.have_owners_recheck(repository, target).await;
             }

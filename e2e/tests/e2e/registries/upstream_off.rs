@@ -42,6 +42,18 @@ fn peers_pull_an_image_from_one_mirror_when_its_seed_is_down_too() {
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&upstream.images.small)
             .await?;
+        // Without the seed, two mirrors must know the tag.
+        let path = format!(
+            "{}/manifests/{}",
+            upstream.images.small.repository, upstream.images.small.tag
+        );
+        ensure!(
+            TestClient::new(&cluster.mirrors[2], NAME)?
+                .head(&path)
+                .await?
+                .status
+                == 200
+        );
         cluster.seeds[0].kill()?;
         pull_from_the_one_holder(&mut upstream, &cluster).await
     });

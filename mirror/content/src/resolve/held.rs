@@ -6,7 +6,7 @@
 use darner_mirror_resolve::access::checker::GrantedContent;
 use darner_mirror_resolve::names::{Claims, LookupAnswer, MAX_STALE_AGE, PublicContent};
 use darner_mirror_resolve::served_from::ServedFrom;
-use darner_mirror_upstream::UpstreamRefusal;
+use darner_mirror_upstream::{RegistryHealth, UpstreamRefusal};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::outage::choice::{ClaimSource, ClaimedRecord, TagGap, choose_tag, unknown_image};
@@ -126,7 +126,8 @@ impl ResolveCall<'_> {
                 None,
             ));
         };
-        let record = match self.choose(self.collect_claims(tag, listed).boxed().await, failure) {
+        let claims = self.collect_claims(tag, listed).boxed().await;
+        let record = match self.choose(claims).await {
             Err(TagGap::Unknown) => {
                 return self
                     .of_registry_cache(tag)
@@ -175,7 +176,7 @@ impl ResolveCall<'_> {
 
     /// A registry may show an account another image than anonymous clients. So a client without an account prefers the public
     /// record, and one with an account gets it only in a failure that anonymous clients share.
-    fn choose(&self, claims: Claims, failure: &RegistryFailure) -> Result<ClaimedRecord, TagGap> {
+    async fn choose(&self, claims: Claims) -> Result<ClaimedRecord, TagGap> {
         let (service, facts) = (self.service, &self.facts);
         let takes_one_word =
             service.opens_in_outage(self.repository) || service.is_assumed_down(&self.upstream);
@@ -193,11 +194,14 @@ impl ResolveCall<'_> {
             .shared
             .get()
             .is_some_and(|it| matches!(it.answer, LookupAnswer::Found(_)));
-        let is_of_account = facts.has_account()
-            && !facts.is_same_for_all
-            && works_anonymously
-            && failure.cause() != FailureCause::Unreachable;
-        if !chosen.is_private && (has_meant_another || is_of_account) {
+        // An anonymous token from before an outage may still work, and an owner may have a route that this node lacks.
+        let is_of_account = async || {
+            facts.has_account()
+                && !facts.is_same_for_all
+                && works_anonymously
+                && service.0.resolver.health(self.repository).await == RegistryHealth::Healthy
+        };
+        if !chosen.is_private && (has_meant_another || is_of_account().await) {
             return Err(TagGap::Superseded);
         }
         Ok(chosen)

@@ -120,8 +120,10 @@ impl ResolveCall<'_> {
             }
             _ => None,
         };
-        if let (true, Some(_), ResolveTarget::Manifest(Reference::Tag(tag))) =
-            (is_public, answer.failure(), self.target)
+        // The public record must not bring back the previous image, if anonymous clients get the same as this one.
+        if let ResolveTarget::Manifest(Reference::Tag(tag)) = self.target
+            && answer.failure().is_some()
+            && (is_public || facts.is_same_for_all && facts.has_public_record)
         {
             resolver.keep_named(self.repository, tag, digest, self.began_ms);
         }
@@ -199,7 +201,9 @@ impl ResolveCall<'_> {
                 LookupAnswer::Found(_) if facts.view == ClientView::Operator => {
                     return self.anonymous_answer(None).await;
                 }
-                _ if withdraws && !facts.has_account() => {
+                LookupAnswer::Found(_) | LookupAnswer::Unavailable(_)
+                    if withdraws && (!facts.has_account() || facts.is_same_for_all) =>
+                {
                     resolver
                         .withdraw_unless_sent(self.repository, self.target, self.began_at)
                         .await

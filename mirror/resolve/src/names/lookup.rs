@@ -103,14 +103,11 @@ impl Lookup<'_> {
     async fn ask_owners(&self, owners: &[Host]) -> Option<LookupAnswer> {
         let nodes = &self.resolver.nodes;
         for owner in owners {
-            while let Some(answer) = nodes
+            let answer = nodes
                 .ask_owner(owner, self.repository, self.target, self.budget)
-                .await
-            {
-                // After `Pending`, the same owner goes on asking for all nodes.
-                if answer.failure() != Some(FailureCause::Pending) {
-                    return Some(answer);
-                }
+                .await;
+            if answer.is_some() {
+                return answer;
             }
         }
         None

@@ -66,7 +66,8 @@ impl OtherNodes {
         is_seed(self.swarm.me()) || self.swarm.owners_for(repository).iter().any(is_seed)
     }
 
-    /// The answer of an owner. When it is slow, all owners are pinged, so that two silent ones cost one wait.
+    /// The answer of an owner, however long the registry takes for it. When it is slow, all owners are pinged, so that two silent
+    /// ones cost one wait.
     pub(super) async fn ask_owner(
         &self,
         owner: &Host,
@@ -74,8 +75,9 @@ impl OtherNodes {
         target: &ResolveTarget,
         budget: &RequestBudget,
     ) -> Option<LookupAnswer> {
-        let request = ResolveRequest {
-            attempts: matches!(target, ResolveTarget::Manifest(_)).then(|| budget.share_of_owner()),
+        let share = matches!(target, ResolveTarget::Manifest(_)).then(|| budget.share_of_owner());
+        let mut request = ResolveRequest {
+            attempts: share,
             ..ResolveRequest::new(repository, target, ResolveMode::Owner)
         };
         let owners = self.owners(repository, target);
@@ -84,15 +86,23 @@ impl OtherNodes {
                 .iter()
                 .map(|it| self.peers.reachability().until_silent(it)),
         );
-        let asked = Box::pin(self.ask_node(owner, &request, timeouts::OWNER_ANSWER));
+        let asked = Box::pin(async {
+            loop {
+                let answer = self
+                    .ask_node(owner, &request, timeouts::OWNER_ANSWER)
+                    .await?;
+                if answer.failure() != Some(FailureCause::Pending) {
+                    return Some(answer);
+                }
+                // The owner's look-up goes on, and the next request joins it.
+                request.attempts = Some(0);
+            }
+        });
         let answer = match select(asked, pings).await {
             Either::Left((answer, _)) => answer,
             Either::Right((_, asked)) => asked.await,
         };
-        if let Some((share, cause)) = request
-            .attempts
-            .zip(answer.as_ref().and_then(LookupAnswer::failure))
-        {
+        if let Some((share, cause)) = share.zip(answer.as_ref().and_then(LookupAnswer::failure)) {
             budget.charge_owner(share, cause);
         }
         answer

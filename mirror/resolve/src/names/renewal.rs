@@ -18,6 +18,7 @@ use darner_proto::outage::choice::{
 use darner_proto::outage::claims::{ClaimQuestion, HeldDigest};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
+use darner_service::traces::TraceParent;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
@@ -128,11 +129,12 @@ impl OtherNodes {
     /// Has the other owners confirm a tag that the registry has just resolved for this node. Works in the background.
     pub(super) fn tell_owners(&self, name: HeldName) {
         let nodes = self.clone();
-        self.shutdown.spawn(async move {
-            for owner in nodes.other_owners(&name.repository) {
-                nodes.claims_of(&owner, &name.question()).await;
-            }
-        });
+        self.shutdown
+            .spawn(TraceParent::default().scope(async move {
+                for owner in nodes.other_owners(&name.repository) {
+                    nodes.claims_of(&owner, &name.question()).await;
+                }
+            }));
     }
 }
 
