@@ -234,7 +234,8 @@ fn an_image_that_upstream_has_lost_is_kept_for_a_time() {
         let image = &upstream.images.multi;
         TestClient::new(&up, NAME)?.pull(image).await?;
         up.stop().await?;
-        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(404)));
+        // With a 404 for `/v2/` too, the registry would count as down.
+        upstream.rule(InjectionRule::new("/v2/test/", InjectedFault::Status(404)));
         clock.set_ahead(50 * MINUTE)?;
         let up = start_with_clock(scene, "up-again", &settings, &clock).await?;
         let client = || TestClient::new(&up, NAME);

@@ -165,11 +165,11 @@ impl ResolveCall<'_> {
         // A runtime without credentials meets a demand for a password at each pull.
         let is_challenge =
             facts.view == ClientView::BeforeChallenge && refusal.status == StatusCode::UNAUTHORIZED;
-        // The probe's delay must not show which digests this node knows, so all count as held.
+        // Clients ask for missing digests, and the probe's delay must not show which of them this node knows.
         let is_held = self.is_listed()
+            || refusal.is_not_found() && !self.is_tag()
             || !is_challenge
-                && (!self.is_tag()
-                    || facts.has_private_record
+                && (facts.has_private_record
                     || resolver.may_be_held(self.repository, self.target).await);
         let judgement = self.judge(&refusal, is_held).await;
         // Under `assume_down` the registry may work, and then means its refusal.
@@ -211,6 +211,10 @@ impl ResolveCall<'_> {
                 _ => {}
             }
         }
+        let refusal = match request.credential() {
+            Some(credential) if sent.is_some() && request.is_head => refusal.final_for(credential),
+            _ => refusal,
+        };
         let reason = if sent.is_some() {
             ResolutionReason::OwnRequestRefused
         } else {

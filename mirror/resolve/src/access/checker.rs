@@ -99,7 +99,7 @@ struct AnswerLabel {
 }
 
 impl AccessRequest {
-    pub(super) fn credential(&self) -> Option<&HeaderValue> {
+    pub fn credential(&self) -> Option<&HeaderValue> {
         self.headers.get(header::AUTHORIZATION)
     }
 
@@ -424,10 +424,7 @@ impl AccessChecker {
             Ok(response) if response.is_refusal() => {
                 let refusal =
                     UpstreamRefusal::read(response, Instant::now() + REASON_TIMEOUT).await;
-                return Err(OwnAnswer::Refused(match request.credential() {
-                    Some(sent) if request.is_head => refusal.final_for(sent),
-                    _ => refusal,
-                }));
+                return Err(OwnAnswer::Refused(refusal));
             }
             Ok(response) => (
                 FailureCause::Status(response.status),
