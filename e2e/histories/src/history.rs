@@ -100,6 +100,23 @@ const EPISODES: &[Episode] = &[
     AgingDrawing::lose_manager,
 ];
 
+/// Those that change what the cluster knows of a tag.
+const TAG_EPISODES: &[Episode] = &[
+    AgingDrawing::move_tag,
+    AgingDrawing::roll_out,
+    AgingDrawing::roll_back,
+    AgingDrawing::roll_out_from_slow_registry,
+    AgingDrawing::roll_out_from_slow_registry,
+    AgingDrawing::roll_out_beside_disturbance,
+    AgingDrawing::lose_routes,
+    AgingDrawing::lose_routes,
+    AgingDrawing::lose_routes,
+    AgingDrawing::lie,
+    AgingDrawing::delete_tag,
+    AgingDrawing::replace_node,
+    AgingDrawing::replace_seed,
+];
+
 /// What may happen while a registry fails.
 const OUTAGE_EPISODES: &[Episode] = &[
     |_| {},
@@ -119,14 +136,30 @@ pub(super) struct History {
     pub(super) events: Vec<AgingEvent>,
 }
 
+/// Days of episodes, and two kinds of outage.
 pub(super) fn draw(seed: u64) -> History {
-    let topology = TOPOLOGIES[(seed % TOPOLOGIES.len() as u64) as usize];
-    let opening = OPENINGS[(seed % OPENINGS.len() as u64) as usize];
-    let mut drawing = AgingDrawing::new(seed, topology, opening);
+    let mut drawing = AgingDrawing::of_seed(seed);
     drawing.install();
     drawing.age();
     drawing.approach_outage();
     drawing.fail();
+    drawing.into_history()
+}
+
+/// Two of the [`TAG_EPISODES`] meet at one tag, and a plain outage follows. That costs a fraction of a whole history.
+pub(super) fn draw_short(seed: u64) -> History {
+    let mut drawing = AgingDrawing::of_seed(seed);
+    for runtime in RUNTIMES {
+        drawing.join(runtime, Vec::new());
+    }
+    drawing.deploy();
+    for _ in 0..2 {
+        drawing.random.pick(TAG_EPISODES)(&mut drawing);
+    }
+    let node = drawing.any_node();
+    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    drawing.check_new_node();
+    drawing.add(AgingEvent::Check(node));
     drawing.into_history()
 }
 
@@ -205,6 +238,12 @@ impl AgingDrawing {
             last_node: 0,
             last_number: COMMON_BASES,
         }
+    }
+
+    fn of_seed(seed: u64) -> Self {
+        let topology = TOPOLOGIES[(seed % TOPOLOGIES.len() as u64) as usize];
+        let opening = OPENINGS[(seed % OPENINGS.len() as u64) as usize];
+        Self::new(seed, topology, opening)
     }
 
     fn into_history(self) -> History {
@@ -307,13 +346,7 @@ impl AgingDrawing {
                 });
             }
             self.random.pick(OUTAGE_EPISODES)(self);
-            if self.random.percent(70) {
-                self.disturb();
-            }
-            self.on_new_node(AgingEvent::Check);
-            if !self.model.disturbed.is_empty() {
-                self.add(AgingEvent::Recover);
-            }
+            self.check_new_node();
         }
         // Last, since these pulls copy the images to the node.
         let node = self.any_node();
@@ -321,6 +354,16 @@ impl AgingDrawing {
             self.add(AgingEvent::Check(node));
             self.add(AgingEvent::OutageEnds);
             self.add(AgingEvent::Check(node));
+        }
+    }
+
+    fn check_new_node(&mut self) {
+        if self.random.percent(70) {
+            self.disturb();
+        }
+        self.on_new_node(AgingEvent::Check);
+        if !self.model.disturbed.is_empty() {
+            self.add(AgingEvent::Recover);
         }
     }
 

@@ -18,17 +18,19 @@ pub(super) fn check_requests(model: &ClusterModel, registries: &Registries) -> V
     for repository in BTreeSet::from_iter(model.pushed.keys().map(|it| it.repository)) {
         let names = model.pulled.iter();
         let names = Vec::from_iter(names.filter(|it| it.0.repository() == repository));
-        let has_withdrawal = names
-            .iter()
-            .any(|(name, all)| all.iter().any(|it| model.is_withdrawn(**name, it.image)));
+        // The foreign registry lacks the names, so the liar takes them for withdrawn.
+        let has_withdrawal = model.lied_about == Some(repository.registry)
+            || names
+                .iter()
+                .any(|(name, all)| all.iter().any(|it| model.is_withdrawn(**name, it.image)));
         let mut requests = registries.requests_about(repository);
         requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
         let limit = match repository.access {
-            // A refusal is repeated before it counts.
-            Access::Public if has_withdrawal => 2 * HEADS_PER_NAME * names.len(),
+            // A refusal is repeated before it counts, and checked with a `GET`.
+            Access::Public if has_withdrawal => 3 * HEADS_PER_NAME * names.len(),
             Access::Public => HEADS_PER_NAME * names.len(),
             // A repository from before the install may have turned public.
-            Access::Listed | Access::Unlisted => 1,
+            Access::Listed | Access::Unlisted => HEADS_PER_NAME,
         };
         let limit = limit + registries.probes(repository.registry);
         let paths = Vec::from_iter(

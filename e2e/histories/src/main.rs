@@ -38,20 +38,28 @@ use std::thread;
 use anyhow::{Result, anyhow, ensure};
 use darner_e2e::machine::number_setting;
 
+use history::History;
+
 /// The binary's allocator, which is faster than the system's.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// As many as two cores run in half a minute.
-const DEFAULT_COUNT: u64 = 6;
+#[test]
+fn long_histories_keep_the_promise() -> Result<()> {
+    run_seeds(history::draw, 4)
+}
 
 #[test]
-fn random_histories_keep_the_promises() -> Result<()> {
+fn short_histories_keep_the_promise() -> Result<()> {
+    run_seeds(history::draw_short, 8)
+}
+
+fn run_seeds(draw: fn(u64) -> History, default_count: u64) -> Result<()> {
     let seeds = match number_setting("DARNER_RANDOM_SEED")? {
         Some(seed) => seed..seed + 1,
         None => {
             let first = number_setting("DARNER_FIRST_HISTORY")?.unwrap_or(0);
-            first..first + number_setting("DARNER_HISTORY_COUNT")?.unwrap_or(DEFAULT_COUNT)
+            first..first + number_setting("DARNER_HISTORY_COUNT")?.unwrap_or(default_count)
         }
     };
     ensure!(!seeds.is_empty(), "DARNER_HISTORY_COUNT must be at least 1");
@@ -62,7 +70,7 @@ fn random_histories_keep_the_promises() -> Result<()> {
         Vec::from_iter(
             taken
                 .take_while(|it| seeds.contains(it))
-                .map(|it| (it, run_seed(it))),
+                .map(|it| (it, run_seed(draw, it))),
         )
     };
     let cores = thread::available_parallelism()?.get();
@@ -105,8 +113,8 @@ fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
 }
 
 /// Returns whether it has passed. A failure is printed at once.
-fn run_seed(seed: u64) -> bool {
-    let outcome = catch_unwind(|| report::run(&history::draw(seed)));
+fn run_seed(draw: fn(u64) -> History, seed: u64) -> bool {
+    let outcome = catch_unwind(|| report::run(&draw(seed)));
     let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the history has panicked")));
     outcome
         .inspect_err(|error| println!("seed {seed}: {error:#}\n"))

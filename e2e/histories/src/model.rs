@@ -11,7 +11,7 @@
 //!    Otherwise a credential keeps only the images that the registry has resolved for it in the last hour.
 //! 4. A tag that only one other mirror knows needs listing in `open_in_outage`.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
-//! 6. One node can withhold a tag.
+//! 6. One node can withhold a tag, and in a cluster without seeds also a digest.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.
@@ -191,7 +191,10 @@ impl ClusterModel {
             return false;
         };
         let (image, repository) = (last.image, pull.name.repository());
-        let is_public = repository.access == Access::Public;
+        let (is_public, is_tag) = (
+            repository.access == Access::Public,
+            pull.name == image.by_tag(),
+        );
         let holds = |member: &Member| {
             // A small store evicts the private layers that its runtime has discarded.
             let discards = matches!(member, Member::Mirror(it) if it.runtime == RuntimeKind::DiscardingContainerd);
@@ -210,7 +213,8 @@ impl ClusterModel {
                 .any(|it| is_trusted(it) && self.tells(*it, pull))
             || self.reachable_copies(last, pull) >= 2;
         // Limit 6.
-        let is_contested = self.lied_about == Some(repository.registry);
+        let is_contested =
+            self.lied_about == Some(repository.registry) && (is_tag || self.seeds.is_empty());
         // Limit 7.
         let has_expired = self
             .failing_since
@@ -221,7 +225,8 @@ impl ClusterModel {
                 _ => false,
             };
         is_held
-            && (pull.name == image.by_digest() || is_vouched && !is_contested)
+            && (is_vouched || !is_tag)
+            && !is_contested
             && !has_expired
             && !self.responds(repository)
             && self.is_open(pull, image, failure)
