@@ -61,10 +61,15 @@ impl SwarmHandle {
     /// As [`SwarmHandle::owners`], with mirrors in place of seeds that decline.
     pub fn owners_for(&self, repository: &Repository) -> Vec<Host> {
         if self.seeds_decline(repository) {
-            self.seed_scope.lock().mirrors.clone()
+            self.mirror_owners()
         } else {
             self.owners()
         }
+    }
+
+    /// The candidates for owners among the mirrors, also in a cluster with seeds.
+    pub fn mirror_owners(&self) -> Vec<Host> {
+        self.seed_scope.lock().mirrors.clone()
     }
 
     /// The time of the oldest reply; `None` unless each owner has declined.

@@ -307,22 +307,25 @@ mod timed {
     }
 
     #[test]
-    fn a_silent_registry_costs_one_timeout_for_each_tag_when_the_cluster_holds_the_image() {
+    fn a_silent_registry_costs_a_new_node_one_long_wait() {
         scene::run("off_silent_cluster", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let shape = seeds(1).mirrors(3);
             let mut cluster = TestCluster::start(scene, &upstream, shape).await?;
             let image = &upstream.images.multi;
-            TestClient::new(&cluster.mirrors[0], NAME)?
-                .pull(image)
-                .await?;
+            for holder in &cluster.mirrors[..2] {
+                TestClient::new(holder, NAME)?.pull(image).await?;
+            }
             // Kill the seed that resolved the tag.
             cluster.seeds[0].kill()?;
             upstream.rule(InjectionRule::new("/v2/", InjectedFault::Silent));
-            for mirror in &cluster.mirrors[1..] {
+            for wait in [timeouts::HELD_NAME, Duration::ZERO] {
                 let started = Instant::now();
-                TestClient::new(mirror, NAME)?.pull(image).await?;
-                check_time(started.elapsed(), 2 * timeouts::SLOW_REGISTRY)?;
+                TestClient::new(&cluster.mirrors[2], NAME)?
+                    .pull(image)
+                    .await?;
+                ensure!(started.elapsed() >= wait);
+                check_time(started.elapsed(), wait + 2 * timeouts::SLOW_REGISTRY)?;
             }
             Ok(())
         });

@@ -432,6 +432,11 @@ fn earlier_images_are_served_in_an_outage(seeds: usize) {
         let path = format!("/v2/{}/", unconfirmed.repository);
         rig.upstream
             .rule(InjectionRule::new(&path, InjectedFault::Status(404)));
+        // Without a seed, a second mirror must know the tag.
+        let _owner = match seeds {
+            0 => Some(rig.empty_mirror("owner").await?),
+            _ => None,
+        };
         let before = rig.upstream.request_log().count();
         let _warm = rig.warm_mirror(containerd.root()).await?;
         operator::set_up(scene, &rig.cluster.manager)?;

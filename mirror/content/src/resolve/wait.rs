@@ -14,7 +14,7 @@ use darner_proto::name::RegistryName;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use futures_util::FutureExt as _;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::RegistryFailure;
 use super::call::ResolveCall;
@@ -67,18 +67,16 @@ impl ResolveCall<'_> {
             (true, false) => HANGING_BY_DIGEST,
         })
         .await;
-        // Whether the request will get past its login is not known yet.
-        if self
-            .find_held(&RegistryFailure::new(FailureCause::TimedOut, true))
-            .await
-            .is_err()
-        {
+        if !self.is_held().await {
             sleep_until(deadline.min(self.began_at + timeouts::SLOW_REGISTRY)).await;
             if let Some((request, size)) = self.unchecked_blob().await {
                 return Ok(RegistryResponse::Unchecked(request, size));
             }
-            sleep_until(deadline).await;
-            return Err(RegistryFailure::new(FailureCause::Pending, false));
+            // A busy holder may have missed the first search, and an error would send the runtime into the hang.
+            if timeout_at(deadline, self.is_held()).await != Ok(true) {
+                sleep_until(deadline).await;
+                return Err(RegistryFailure::new(FailureCause::Pending, false));
+            }
         }
         let end = self.began_at + self.wait_for_held(stops_early).await;
         // The failure of one account is no outage, so the anonymous request must have had the same time.
@@ -105,6 +103,13 @@ impl ResolveCall<'_> {
             FailureCause::TimedOut,
             is_anonymous || self.sent.get().is_some(),
         ))
+    }
+
+    async fn is_held(&self) -> bool {
+        // Whether the request will get past its login is not known yet.
+        self.find_held(&RegistryFailure::new(FailureCause::TimedOut, true))
+            .await
+            .is_ok()
     }
 
     async fn wait_for_held(&self, stops_early: bool) -> Duration {

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::freshness::millis;
 use super::nodes::OtherNodes;
-use super::{LookupAnswer, Resolver};
+use super::{Claims, LookupAnswer, Resolver, owners};
 
 /// A withdrawal may go unnoticed for this long.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -131,10 +131,35 @@ impl OtherNodes {
         let nodes = self.clone();
         self.shutdown
             .spawn(TraceParent::default().scope(async move {
-                for owner in nodes.other_owners(&name.repository) {
-                    nodes.claims_of(&owner, &name.question()).await;
-                }
+                nodes.ask_owners_to_confirm(&name).await;
             }));
+    }
+
+    /// The other owners' claims, and whether this node is an owner too. They are asked in turn, so that a second seed can copy the
+    /// first one's answer. If no seed can confirm the name, the mirrors that would own it are asked too.
+    async fn ask_owners_to_confirm(&self, name: &HeldName) -> (Claims, bool) {
+        let (mut owners, mut claims, me) = (
+            self.all_owners(&name.repository),
+            Claims::new(),
+            self.swarm.me(),
+        );
+        let are_seeds = me.role != Role::Seed && owners.iter().any(|it| it.role == Role::Seed);
+        let mut mirrors =
+            are_seeds.then(|| owners::all(&name.repository, &self.swarm.mirror_owners()));
+        loop {
+            for owner in owners.iter().filter(|it| it.id != me.id) {
+                claims.extend(self.claims_of(owner, &name.question()).await);
+            }
+            match mirrors.take().filter(|_| claims.is_empty()) {
+                Some(mirrors) => owners = mirrors,
+                None => {
+                    return (
+                        claims,
+                        owners.is_empty() || owners.iter().any(|it| it.id == me.id),
+                    );
+                }
+            }
+        }
     }
 }
 
@@ -148,19 +173,8 @@ impl Resolver {
     pub fn renew<'a>(&'a self, name: &'a HeldName) -> BoxFuture<'a, RenewalOutcome> {
         Box::pin(async move {
             let (nodes, repository, target) = (&self.nodes, &name.repository, name.target());
-            let (mut claims, mut asked) = (Vec::new(), Vec::new());
-            // One after the other, so that a second seed can copy the first one's answer. If seeds decline, mirrors follow.
-            while let Some(owner) = self
-                .owners_of(repository)
-                .into_iter()
-                .find(|it| !asked.contains(&it.id))
-            {
-                if owner.id != nodes.swarm.me().id {
-                    claims.extend(nodes.claims_of(&owner, &name.question()).await);
-                }
-                asked.push(owner.id);
-            }
-            if asked.is_empty() || asked.contains(&nodes.swarm.me().id) {
+            let (mut claims, is_owner) = nodes.ask_owners_to_confirm(name).await;
+            if is_owner {
                 let own = self.answer_claims(&name.question()).await.0;
                 claims.extend(own.into_iter().map(|it| (ClaimSource::Own, it)));
             }
@@ -174,6 +188,11 @@ impl Resolver {
                     .records
                     .keep_name(repository, &name.reference, &record);
                 return RenewalOutcome::Exists(record.seen_ms);
+            }
+            for (_, claim) in &claims {
+                if let TagClaim::Withdrawal { at_ms, .. } = *claim {
+                    nodes.records.withdraw(repository, &target, at_ms).await;
+                }
             }
             let names = [target.by_digest(name.digest), target];
             let mut outcome = RenewalOutcome::Unanswered;
