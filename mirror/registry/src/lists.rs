@@ -9,12 +9,14 @@ use darner_mirror_frontend::respond::Reply;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::gzip::unpacked;
 use darner_mirror_upstream::{
-    ForwardedList, ForwardedResponse, RegistryRequest, STALE_WARNING, Upstream, Watched,
+    ForwardedList, ForwardedResponse, RegistryRequest, STALE_WARNING, Upstream,
 };
 use darner_proto::name::Repository;
-use futures_util::StreamExt as _;
+use darner_proto::timeouts::SLOW_REGISTRY;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
 use serde_json::Value;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::call::RegistryCall;
 use crate::refusal::RegistryRefusal;
@@ -119,6 +121,18 @@ impl RegistryCall<'_> {
     }
 }
 
+/// The registry's list, or the held one if the registry is slow.
+pub(crate) async fn list_or_held(
+    list: BoxFuture<'_, Result<Reply, RegistryRefusal>>,
+    held: impl Future<Output = Option<Reply>>,
+) -> Result<Reply, RegistryRefusal> {
+    tokio::select! {
+        biased;
+        list = list => list,
+        Some(held) = sleep(SLOW_REGISTRY).then(|()| held) => Ok(held),
+    }
+}
+
 impl RegistryFront {
     /// The response of the registry or of one of its mirrors.
     pub(crate) async fn ask_for_list(
@@ -151,11 +165,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
     ) -> Result<Reply, RegistryRefusal> {
-        let held = async { self.cached_list(call).await.map(Ok) };
-        let list = Watched::new(call.budget, |budget| async move {
-            self.tags(&call.within(&budget)).await
-        });
-        match list.or_substitute(held).await {
+        match list_or_held(self.tags(call).boxed(), self.cached_list(call)).await {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
             Ok(reply) if is_stale(&reply) => Ok(reply),
             Ok(reply) => self.cache_list(call, reply).await,

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
-use crate::{Upstream, UpstreamError, Upstreams};
+use crate::{Upstream, Upstreams};
 use answered::AnsweredRegistries;
 pub(crate) use probe::has_empty_challenge;
 use state::{HealthState, HealthStep};
@@ -270,17 +270,6 @@ impl Upstream {
     /// Starts a probe without waiting for it. If it fails, this node's next requests are not retried.
     pub fn start_probe(&self) {
         self.inner.registry.step(Instant::now());
-    }
-
-    /// Fails if `/v2/` gets 404 too, so that an earlier 404 says nothing about its name.
-    pub async fn check_route(&self) -> Result<(), UpstreamError> {
-        let checked = self.inner.registry.check_route().await;
-        checked.map_err(|fault| self.inner.to_error(fault))
-    }
-
-    /// Whether `/v2/` gets 403 too, so that an earlier 403 says nothing about its name.
-    pub async fn refuses_node(&self) -> bool {
-        self.inner.registry.probe_entry().await == RegistryHealth::RefusingNode
     }
 
     /// Counts content that a holder has given out in an outage as an answer of the registry.

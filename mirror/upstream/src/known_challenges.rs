@@ -201,7 +201,6 @@ impl Upstream {
     pub async fn check_token_service(
         &self,
         repository: &RepositoryName,
-        _is_tag: bool,
     ) -> Result<(), UpstreamError> {
         let checked = match self.renew_anonymous_token(repository).await {
             Err(UpstreamFault::Token(fault)) if fault.is_missing() => {

@@ -11,8 +11,7 @@
 //!
 //! Every request is a [`RegistryRequest`], and passes the layers of one [`service`]. [`failures`] has all that is remembered of
 //! failures, [`health`] decides whether a registry is down, and [`token`] has all tokens.
-//! A [`RequestBudget`] bounds the requests for one client, and tells when held content
-//! may stand in for an answer.
+//! A [`RequestBudget`] bounds the requests for one client.
 //!
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
 //!
@@ -96,7 +95,7 @@ use table::{RegistryClientFactory, UpstreamTable};
 use wildcard::Wildcard;
 
 pub use body::ByteStream;
-pub use budget::{RequestBudget, Watched};
+pub use budget::RequestBudget;
 pub use content::{BlobBody, FetchedManifest, ManifestHead};
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
@@ -115,7 +114,7 @@ pub use refusal::UpstreamRefusal;
 pub use request::{MANIFEST_TYPES, RegistryRequest, RequestedObject};
 pub use setup::UpstreamSetup;
 pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
-pub use status::{MissingHost, RegistryReach, RegistryStatus};
+pub use status::{MissingHost, RegistryStatus};
 pub use trust::RuntimeAuthorities;
 pub use tunnel::{OutsideStream, connect_outside};
 pub use url_names::NameInUrl;
@@ -347,7 +346,7 @@ impl Upstream {
         }
     }
 
-    /// The same registry, for requests that count against `budget`, and report to it when they are overdue.
+    /// The same registry, for requests that count against `budget`.
     #[must_use]
     pub fn within(&self, budget: &RequestBudget) -> Self {
         Self {

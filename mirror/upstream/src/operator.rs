@@ -12,6 +12,7 @@ use std::sync::Arc;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::RepositoryName;
 use darner_proto::pattern::is_like;
+use darner_proto::timeouts::HELD_NAME;
 use darner_service::settings::UpstreamSettings;
 use darner_service::telemetry::with_causes;
 use futures_util::future::BoxFuture;
@@ -135,15 +136,16 @@ impl Upstream {
                 return Ok(None);
             }
             let last = self.last_operator_token(repository).await;
+            let left = deadline - Instant::now();
             let wait = match &last {
                 // Reading the credentials may run a helper, which is too slow for every request.
                 Some(last) if last.is_valid() => return Ok(Some(last.header.clone())),
                 Some(_) if self.status(Some(repository)).is_silent => {
                     registry.transport.failures.hosts.short_wait()
                 }
-                // The last header needs time for a request of its own.
-                Some(_) => (deadline - Instant::now()) * 2 / 5,
-                None => deadline - Instant::now(),
+                // The last header needs time for a request of its own. A client that waits for a held name gives a slow sign-in all of it.
+                Some(_) if left < HELD_NAME => left * 2 / 5,
+                _ => left,
             };
             let signed_in = timeout(wait, self.operator_sign_in(repository)).await;
             signed_in.unwrap_or(Err(UpstreamFault::TimedOut(wait))).or_else(|fault| {

@@ -34,11 +34,6 @@ impl Upstream {
         !self.is_hub()
     }
 
-    /// Whether the front end for its clients asks the upstream itself before it uses a stale answer.
-    pub fn callers_confirm_stale(&self) -> bool {
-        self.is_hub()
-    }
-
     fn is_hub(&self) -> bool {
         self.inner.registry.transport.hub.is_some()
     }

@@ -228,12 +228,6 @@ impl RegistryRequest {
         )
     }
 
-    pub(crate) fn report_overdue(&self) {
-        if let Some(budget) = &self.budget {
-            budget.report_overdue();
-        }
-    }
-
     /// The budget that this request counts against. Blobs keep their own waits, a cache has its own fallback, and one
     /// manifest of the hub takes many requests.
     pub(crate) fn counted_at(&self, endpoint: &Endpoint) -> Option<&RequestBudget> {

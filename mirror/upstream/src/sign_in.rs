@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darner_proto::name::RepositoryName;
 use darner_proto::peer::FailureCause;
+use darner_proto::timeouts::SLOW_REGISTRY;
 use darner_service::secret::Secret;
 use darner_service::telemetry::with_causes;
 use futures_util::future::BoxFuture;
@@ -18,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::challenge::Challenge;
 use super::contact::HostRole;
 use super::credentials::RegistryCredential;
-use super::error::UpstreamFault;
+use super::error::{UpstreamFault, is_failure};
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, Upstream};
 use crate::request::{RegistryRequest, RequestedObject};
@@ -142,6 +143,15 @@ impl Upstream {
                 LoginFailure::TokenService(error.failure_cause())
             })
         })
+    }
+
+    /// Whether a request without credentials gets a server error. A registry that still checks access sends a challenge.
+    pub async fn fails_before_challenge(&self, repository: &RepositoryName) -> bool {
+        let Ok(request) = any_manifest(repository) else {
+            return false;
+        };
+        let response = timeout(SLOW_REGISTRY, self.inner.service.send(request.verbatim())).await;
+        matches!(response, Ok(Ok(response)) if is_failure(response.status))
     }
 
     /// The registry's challenge; `None` if it requires no authentication.

@@ -11,7 +11,7 @@ use crate::{RegistryHealth, Upstream};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RegistryStatus {
-    pub reach: RegistryReach,
+    is_cut_off: bool,
     /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
     pub responded_at: Option<Instant>,
     /// When the registry last served or refused this node a manifest or a blob. Challenges and probes do not count.
@@ -31,17 +31,6 @@ pub struct RegistryStatus {
     pub has_answered: bool,
 }
 
-/// The state of the registry's own host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RegistryReach {
-    /// It answers, or fails without a wait.
-    Open,
-    /// It answers no request, and neither a probe of `/v2/`.
-    Hanging,
-    /// Connections fail after a wait.
-    CutOff,
-}
-
 /// A host that this node cannot connect to, although it can connect to the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MissingHost {
@@ -52,8 +41,9 @@ pub enum MissingHost {
 }
 
 impl RegistryStatus {
+    /// Whether connections to the registry's own host fail after a wait.
     pub fn is_cut_off(&self) -> bool {
-        self.reach == RegistryReach::CutOff
+        self.is_cut_off
     }
 }
 
@@ -68,11 +58,7 @@ impl Upstream {
         let events = [TrafficEvent::ContentServed, TrafficEvent::ContentRefused];
         let [served_at, refused_at] = events.map(|it| transport.traffic.last(it));
         RegistryStatus {
-            reach: if is_cut_off {
-                RegistryReach::CutOff
-            } else {
-                RegistryReach::Open
-            },
+            is_cut_off,
             served_at: served_at.max(refused_at),
             responded_at,
             is_silent: is_cut_off || failures.is_silent(&repository),

@@ -65,16 +65,20 @@ impl<'a> ListedSearch<'a> {
         let probe = || async {
             match self.upstream.probe().boxed().await.opens_private() {
                 PrivateOpening::Closed => false,
+                // Without its database, Quay fails the login, so the client's request for content is never sent.
+                PrivateOpening::AfterFailedContent if !self.failure.is_at_content => {
+                    let name = &self.repository.name;
+                    matches!(self.failure.cause(), FailureCause::Status(500..))
+                        && self.upstream.fails_before_challenge(name).boxed().await
+                }
                 // A client can have its own connection ended, and can cause a rate limit.
                 PrivateOpening::AfterFailedContent => {
-                    let cause = self.failure.cause();
-                    self.failure.is_at_content
-                        && matches!(
-                            cause,
-                            FailureCause::TimedOut
-                                | FailureCause::Status(500..)
-                                | FailureCause::RefusesWhileDown
-                        )
+                    matches!(
+                        self.failure.cause(),
+                        FailureCause::TimedOut
+                            | FailureCause::Status(500..)
+                            | FailureCause::RefusesWhileDown
+                    )
                 }
                 PrivateOpening::AfterAnyFailure => true,
             }

@@ -340,7 +340,7 @@ impl ResolveCall<'_> {
         let may_be_public = self.facts.may_be_public()
             && !shared.is_some_and(|it| matches!(it.answer, LookupAnswer::Refused(_)));
         if !self.facts.issues_tokens && (may_be_public || self.is_listed()) {
-            let checked = self.upstream.check_token_service(name, self.is_tag()).await;
+            let checked = self.upstream.check_token_service(name).await;
             return checked.map_err(|error| failed(error.failure_cause()));
         }
         let headers: HeaderMap = challenge

@@ -6,16 +6,17 @@ use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use darner_mirror_frontend::respond::Reply;
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::{STALE_WARNING, Watched};
+use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::Manifest;
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use super::is_first_page;
 use crate::RegistryFront;
 use crate::call::RegistryCall;
-use crate::lists::is_stale;
+use crate::lists::{is_stale, list_or_held};
 use crate::refusal::RegistryRefusal;
 
 const MAX_SEEN: u64 = 10_000;
@@ -48,11 +49,8 @@ impl RegistryFront {
             let lost = |_| call.unavailable("no node has delivered an imported referrer");
             return call.list(imported.map_err(lost)?, HeaderMap::new(), None);
         }
-        let held = async { self.held_referrers(call, subject).await.map(Ok) };
-        let list = Watched::new(call.budget, |budget| async move {
-            self.referrers(&call.within(&budget), subject).await
-        });
-        match list.or_substitute(held).await {
+        let list = self.referrers(call, subject).boxed();
+        match list_or_held(list, self.held_referrers(call, subject)).await {
             Ok(reply) if is_stale(&reply) => Ok(reply),
             Ok(reply) => self.learn_from(call, subject, reply).await,
             Err(refusal) if refusal.status.is_client_error() => Err(refusal),

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::timeouts::SLOW_REGISTRY;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
 use http::header::RANGE;
@@ -126,7 +125,7 @@ async fn with_retries(
     request: &RegistryRequest,
     next: &RegistryService,
 ) -> RegistryResult {
-    let (mut pauses, began_at) = (RetryPauses::default(), Instant::now());
+    let mut pauses = RetryPauses::default();
     loop {
         let sent_at = Instant::now();
         let result = next.send(request.clone()).await;
@@ -138,13 +137,12 @@ async fn with_retries(
         let is_requeued = matches!(fault, UpstreamFault::Limited(_))
             && request.as_download().is_some()
             && endpoint.transport.slots.were_lowered_since(sent_at);
-        let (failures, repository) = (
-            &endpoint.transport.failures,
-            endpoint.transport.origin.repository(&request.repository),
-        );
         // A model has many files, and the hub has no probe that would spare them the retries.
         if endpoint.transport.hub.is_some() && pauses.retries > 0 && fault.is_unreachable() {
-            failures.record_silence(&repository);
+            let transport = &endpoint.transport;
+            transport
+                .failures
+                .record_silence(&transport.origin.repository(&request.repository));
         }
         // The download's other ranges fill the gateway until it learns of the refusal.
         if request.is_further_range && endpoint.transport.slots.is_gateway_share_used() {
@@ -157,15 +155,6 @@ async fn with_retries(
         let Some(pause) = pause.filter(|_| request.admit(endpoint).is_ok()) else {
             return Err(fault);
         };
-        // Content by digest cannot be outdated, so held content need not wait for all retries.
-        let has_had_its_time = if request.is_for_tag() {
-            began_at.elapsed() + sent_at.elapsed() >= SLOW_REGISTRY
-        } else {
-            pause > timeouts::RETRY_DELAYS.first || failures.is_silent(&repository)
-        };
-        if has_had_its_time {
-            request.report_overdue();
-        }
         tracing::debug!(registry = %endpoint.transport.registry(), fault = %with_causes(&fault), delay = ?pause, "retrying an upstream request");
         sleep(pause).await;
     }

@@ -51,7 +51,6 @@ pub(super) async fn send(
                     .unanswered(transport.registry(), SLOW_REGISTRY);
             }
         }
-        request.report_overdue();
         sleep_until(sent_at + kept_for).await;
         transport.slots.wanted().await;
     };
@@ -60,12 +59,12 @@ pub(super) async fn send(
         transport.counts.silent_download(SILENT_DOWNLOAD);
         std::future::pending().await
     };
-    let can_be_overdue = request.download.is_none() && request.policy.headers > SLOW_REGISTRY;
+    let can_be_displaced = request.download.is_none() && request.policy.headers > SLOW_REGISTRY;
     let mut response = tokio::select! {
         biased;
         result = next.send(request.clone()) => result?,
         () = sleep(request.policy.headers) => return Err(UpstreamFault::TimedOut(request.policy.headers)),
-        () = displaced, if can_be_overdue => return Err(UpstreamFault::TimedOut(sent_at.elapsed())),
+        () = displaced, if can_be_displaced => return Err(UpstreamFault::TimedOut(sent_at.elapsed())),
         never = report_silent_download, if !endpoint.is_cache && request.reads_blob() => never,
     };
     // A gateway may still send challenges while the registry behind it hangs.

@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::name::Reference;
-use darner_proto::timeouts::SLOW_REGISTRY;
 use darner_service::telemetry::with_causes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
 use http::{HeaderValue, StatusCode};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::body::UpstreamBody;
 use crate::content::ManifestHead;
@@ -98,15 +97,9 @@ async fn read_manifest(
     }
     endpoint.note_warnings(request, &response.headers).await?;
     let body = std::mem::replace(&mut response.body, UpstreamBody::here(Bytes::new()));
-    let give_up = async {
-        sleep(SLOW_REGISTRY).await;
-        request.report_overdue();
-        sleep(timeouts::MANIFEST - SLOW_REGISTRY).await;
-    };
-    let manifest = tokio::select! {
-        manifest = validate::manifest(reference, &response.headers, body) => manifest?,
-        () = give_up => return Err(UpstreamFault::TimedOut(timeouts::MANIFEST)),
-    };
+    let manifest = validate::manifest(reference, &response.headers, body);
+    let manifest = timeout(timeouts::MANIFEST, manifest).await;
+    let manifest = manifest.map_err(|_| UpstreamFault::TimedOut(timeouts::MANIFEST))??;
     for (name, value) in [
         (CONTENT_LENGTH, manifest.bytes.len().to_string()),
         (CONTENT_TYPE, manifest.media_type.clone()),

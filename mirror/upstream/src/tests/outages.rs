@@ -93,7 +93,7 @@ async fn a_sign_in_that_meets_the_gateway_s_404_is_an_outage_of_the_registry() {
         signed_in,
         Err(LoginFailure::Registry(FailureCause::NO_ROUTE))
     ));
-    let checked = upstream.check_token_service(&repository(), true).await;
+    let checked = upstream.check_token_service(&repository()).await;
     assert_eq!(checked.unwrap_err().failure_cause(), FailureCause::NO_ROUTE);
 }
 
