@@ -102,11 +102,11 @@ impl ContentService {
             return;
         }
         sleep(REPLICATION_TIME).await;
-        let (parts, mut owners) = (self.0.public.parts(), self.owners_of(&name.repository));
+        let (parts, owners) = (self.0.public.parts(), self.owners_of(&name.repository));
         if owners.iter().any(|owner| owner.id == parts.swarm.me().id) {
             self.keep_proofs(&name.repository, &name.target);
         }
-        owners.retain(|owner| owner.id != parts.swarm.me().id);
+        let owners = self.0.resolver.other_owners(&name.repository);
         join_all(owners.iter().map(|owner| parts.peers.protect(owner, name))).await;
     }
 

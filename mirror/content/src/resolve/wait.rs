@@ -9,7 +9,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::{PrivateOpening, RegistryHealth, serves_models};
+use darner_mirror_upstream::{DownCause, PrivateOpening, RegistryHealth, serves_models};
 use darner_proto::name::RegistryName;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
@@ -77,6 +77,14 @@ impl ResolveCall<'_> {
                 sleep_until(deadline).await;
                 return Err(RegistryFailure::new(FailureCause::Pending, false));
             }
+        }
+        // A request on an old connection does not notice that packets are dropped, and the runtime may still have a route.
+        let has_route = self.status().responded_at.is_some();
+        if has_route
+            && (self.is_tag() || !stops_early)
+            && self.probe().await == RegistryHealth::Down(DownCause::NoConnection)
+        {
+            return Err(RegistryFailure::new(FailureCause::Unreachable, false));
         }
         let end = self.began_at + self.wait_for_held(stops_early).await;
         // The failure of one account is no outage, so the anonymous request must have had the same time.

@@ -54,10 +54,11 @@ impl OtherNodes {
         owners::all(repository, &self.swarm.owners_for(repository))
     }
 
+    /// The owners as they would be without this node. So two nodes know what this one has pulled, also if it is an owner and fails.
     pub(super) fn other_owners(&self, repository: &Repository) -> Vec<Host> {
-        let mut owners = self.all_owners(repository);
-        owners.retain(|owner| owner.id != self.swarm.me().id);
-        owners
+        let mut candidates = self.swarm.owners_for(repository);
+        candidates.retain(|it| it.id != self.swarm.me().id);
+        owners::all(repository, &candidates)
     }
 
     /// Whether a seed has a part in the repository.

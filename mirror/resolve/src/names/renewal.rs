@@ -131,18 +131,16 @@ impl OtherNodes {
         let nodes = self.clone();
         self.shutdown
             .spawn(TraceParent::default().scope(async move {
-                nodes.ask_owners_to_confirm(&name).await;
+                nodes
+                    .ask_to_confirm(nodes.other_owners(&name.repository), &name)
+                    .await;
             }));
     }
 
     /// The other owners' claims, and whether this node is an owner too. They are asked in turn, so that a second seed can copy the
     /// first one's answer. If no seed can confirm the name, the mirrors that would own it are asked too.
-    async fn ask_owners_to_confirm(&self, name: &HeldName) -> (Claims, bool) {
-        let (mut owners, mut claims, me) = (
-            self.all_owners(&name.repository),
-            Claims::new(),
-            self.swarm.me(),
-        );
+    async fn ask_to_confirm(&self, mut owners: Vec<Host>, name: &HeldName) -> (Claims, bool) {
+        let (mut claims, me) = (Claims::new(), self.swarm.me());
         let are_seeds = me.role != Role::Seed && owners.iter().any(|it| it.role == Role::Seed);
         let mut mirrors =
             are_seeds.then(|| owners::all(&name.repository, &self.swarm.mirror_owners()));
@@ -169,11 +167,18 @@ impl Resolver {
         self.nodes.all_owners(repository)
     }
 
+    /// The nodes that confirm a pull of this one.
+    pub fn other_owners(&self, repository: &Repository) -> Vec<Host> {
+        self.nodes.other_owners(repository)
+    }
+
     /// Has the owners confirm the name, and keeps what they vouch for.
     pub fn renew<'a>(&'a self, name: &'a HeldName) -> BoxFuture<'a, RenewalOutcome> {
         Box::pin(async move {
             let (nodes, repository, target) = (&self.nodes, &name.repository, name.target());
-            let (mut claims, is_owner) = nodes.ask_owners_to_confirm(name).await;
+            let (mut claims, is_owner) = nodes
+                .ask_to_confirm(nodes.all_owners(repository), name)
+                .await;
             if is_owner {
                 let own = self.answer_claims(&name.question()).await.0;
                 claims.extend(own.into_iter().map(|it| (ClaimSource::Own, it)));
