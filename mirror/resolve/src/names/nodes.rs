@@ -383,7 +383,7 @@ impl OtherNodes {
             || asks_cluster
                 && timeout(timeouts::HOLDER_SEARCH, is_announced)
                     .await
-                    .unwrap_or(!is_of_repository)
+                    .unwrap_or(true)
     }
 
     /// Answers another node from this node's records of a digest.

@@ -244,7 +244,11 @@ impl RunningCheck {
                 nodes.records.refusal_kind(repository, &refusal, was_served)
             };
             let is_held = !is_repeat && nodes.is_held(repository, target, kind).await;
-            match judge_refusal(&self.upstream, &refusal, RefusedSender::Lookup, is_held).await {
+            // A firewall may refuse only this node's address. Its withdrawal would outrank what other nodes are about to pull.
+            let is_in_doubt =
+                is_held || !is_repeat && !demands_login && refusal.status == StatusCode::FORBIDDEN;
+            match judge_refusal(&self.upstream, &refusal, RefusedSender::Lookup, is_in_doubt).await
+            {
                 Judgement::Failure(cause) => return Err(cause.into()),
                 Judgement::Withdraw if is_held => is_repeat = true,
                 Judgement::Withdraw | Judgement::PassOn => {
