@@ -13,6 +13,7 @@ use super::{fallback, proxies};
 use crate::bypass::why_node_bypasses;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
+use crate::mirror_entries::DIGESTS;
 use crate::options::SetupOptions;
 use crate::plan::HostView;
 use crate::reload::ReloadMethod;
@@ -101,6 +102,7 @@ fn check_runtime(
         check_written_files(view, &entries, mirror, &subject)
     };
     findings.extend(check_effective(view, runtime, found.version()));
+    findings.extend(check_logins(view, &found, options));
     let notes = found.notes.iter();
     findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));
     let named = entries.iter().map(|(_, entry)| entry.mirror.as_str());
@@ -128,6 +130,26 @@ fn check_effective(
     };
     let (found, fix) = fault?;
     Some(Finding::failure("runtime", runtime.to_string(), found).fix(fix))
+}
+
+fn check_logins(
+    view: HostView<'_>,
+    found: &FoundRuntime,
+    options: &SetupOptions,
+) -> Option<Finding> {
+    if found.runtime != RuntimeFamily::Containerd {
+        return None;
+    }
+    let registries = containerd::resolved_without_login(view, found.version(), options);
+    (!registries.is_empty()).then(|| {
+        let text = format!(
+            "has a login for {}, but the mirror resolves those tags without it, and may serve other images",
+            registries.join(", ")
+        );
+        Finding::warning("runtime", found.runtime.to_string(), text).fix(format!(
+            "`darner setup containerd`, or list only the mirror's path {DIGESTS} in those registries' hosts.toml"
+        ))
+    })
 }
 
 fn entries_of(

@@ -13,6 +13,7 @@ use darner_service::telemetry::with_causes;
 use crate::bypass::NodeBypass;
 use crate::edit::{EditError, hosts, line_endings};
 use crate::host::{HostRoot, ProgramVersion};
+use crate::mirror_entries::DIGESTS;
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use host_directories::{HostsRoot, RegistryDirectory};
@@ -414,6 +415,27 @@ fn obstacle_to_adoption(
     };
     let mut left = planner.plan().left.into_iter();
     left.find_map(|(directory, obstacle)| (directory.registry == registry).then_some(obstacle))
+}
+
+/// The registries whose tags the mirror resolves, although a login in containerd's settings may change them.
+pub(crate) fn resolved_without_login(
+    view: HostView<'_>,
+    version: Option<&ProgramVersion>,
+    options: &SetupOptions,
+) -> Vec<String> {
+    let settings = current_settings(view, version).ok();
+    let settings = settings.filter(|it| !it.is_cri_disabled());
+    let root = HostsRoot::new(view.host, host_directory(view, version));
+    let logins = settings.iter().flat_map(ContainerdSettings::logins);
+    let logins = logins.filter(|it| options.login_may_change_tags(it));
+    let mut names: Vec<_> = logins.map(|it| it.as_str().to_owned()).collect();
+    names.retain(|name| {
+        let directories = [name, DEFAULT_DIRECTORY].map(|it| root.directory_of(it));
+        let used = directories.iter().find(|it| view.host.exists(&it.path));
+        let text = used.and_then(|it| view.host.text(it.file()));
+        text.is_some_and(|text| text.contains(options.address()) && !text.contains(DIGESTS))
+    });
+    names
 }
 
 /// A hosts.toml of `darner setup` that names other certificates than are beside it now.

@@ -139,3 +139,21 @@ async fn files_with_one_entry_get_two_and_are_restored() {
     sandbox.tear_down().unwrap();
     assert_eq!(sandbox.snapshot(), before);
 }
+
+#[tokio::test]
+async fn a_login_that_is_added_later_is_reported_until_the_next_run() {
+    const CONFIG: &str = "/etc/containerd/config.toml";
+    let sandbox = Sandbox::new(&[(CONFIG, "version = 2\n")]);
+    let is_reported = || {
+        let findings = crate::check_host(&sandbox.host(), &options(&[]), None);
+        findings
+            .iter()
+            .any(|it| it.found.contains("nexus.test, but"))
+    };
+    sandbox.set_up(&options(&[])).await.unwrap();
+    let login = "[plugins.'io.containerd.grpc.v1.cri'.registry.configs.'nexus.test'.auth]\nusername = 'u'\n";
+    sandbox.write(CONFIG, &(sandbox.read(CONFIG) + login));
+    assert!(is_reported());
+    sandbox.set_up(&options(&[])).await.unwrap();
+    assert!(!is_reported());
+}
