@@ -315,7 +315,8 @@ def long_running_containers_get_only_what_they_need() -> None:
             [(paths[it["name"]], it.get("readOnly")) for it in container["volumeMounts"] if it["name"] in paths]
             for container in pod["containers"]
         )
-        assert all(path.endswith(("/var/lib/darner", ".content", "/bundle", "/resolv.conf")) for path, _ in mirror), mirror
+        needed = ("/var/lib/darner", ".content", "/bundle", "/resolv.conf")
+        assert all(path.endswith(needed) for path, _ in mirror), mirror
         assert all(path.endswith(("/etc/containerd", "/certs.d")) for path, _ in sidecar), sidecar
         assert [path for path, is_read_only in sidecar if not is_read_only] == [expected]
 

@@ -9,4 +9,5 @@ mod setup_docker;
 mod setup_k3s;
 mod setup_podman;
 mod setup_tls;
+mod two_entries;
 mod uninstall;

@@ -47,7 +47,7 @@ async fn sidecar(host: &ContainerdHost, mirror: &str, flag: &str) -> Result<()> 
 }
 
 /// Serves `upstream` as [`HOST`] with TLS. `more` are further settings of the server.
-async fn with_tls(
+pub(super) async fn with_tls(
     scene: &Scene,
     upstream: &TestUpstream,
     authority: &TestAuthority,

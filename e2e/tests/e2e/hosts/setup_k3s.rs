@@ -1,6 +1,7 @@
 //! k3s after `darner setup`: containerd with the hosts.toml files that k3s makes of its registries.yaml asks the mirror, and
 //! without it the registry.
 
+use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
@@ -11,14 +12,22 @@ use darner_e2e::cluster::start_up;
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{darner, process, scene};
 
-/// Writes the hosts.toml of a registry as k3s 1.35 does, for an entry with one endpoint.
-fn write(hosts: &Path, registry: &str, server: &str, endpoint: &str) -> Result<()> {
+/// Writes the hosts.toml of a registry as k3s 1.35 does, for endpoints that end with `/v2`.
+fn write(hosts: &Path, registry: &str, server: &str, endpoints: &[String]) -> Result<()> {
     let directory = hosts.join(registry);
     fs::create_dir_all(&directory)?;
-    let text = format!(
-        "server = \"{server}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\n[host]\n\
-         [host.\"{endpoint}/v2\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
+    let mut text = format!(
+        "server = \"{server}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\n[host]\n"
     );
+    for endpoint in endpoints {
+        writeln!(
+            text,
+            "[host.\"{endpoint}\"]\n  capabilities = [\"pull\", \"resolve\"]"
+        )?;
+        if endpoint.matches('/').count() > 3 {
+            text += "  override_path = true\n";
+        }
+    }
     Ok(fs::write(directory.join("hosts.toml"), text)?)
 }
 
@@ -40,11 +49,12 @@ fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
         setup.arg(&root);
         process::run(setup).await?;
         let edited = fs::read_to_string(file)?;
-        let endpoints = edited.matches(&format!("- \"{mirror}\"")).count();
-        ensure!(
-            endpoints == 2,
-            "not one for every registry and one for {NAME}: {edited}"
-        );
+        for path in ["/redirect/v2", "", "/digests/v2"] {
+            ensure!(
+                edited.contains(&format!("- \"{mirror}{path}\"")),
+                "{edited}"
+            );
+        }
 
         let image = &upstream.images.tiny;
         let reference = image.reference(NAME);
@@ -58,10 +68,12 @@ fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
             let system = System::of(release, &names);
             let containerd = Containerd::start_of(system, scene, &name, &mirror).await?;
             let hosts = scene.path(&name).join("certs.d");
-            write(&hosts, "_default", "", &mirror)?;
+            let entries = ["/redirect/v2", "/v2"].map(|path| format!("{mirror}{path}"));
+            write(&hosts, "_default", "", &entries)?;
             containerd.pull(&reference).await?;
             containerd.remove(image, &reference).await?;
-            write(&hosts, NAME, &format!("{}/v2", upstream.url()), &mirror)?;
+            let entries = [format!("{mirror}/digests/v2")];
+            write(&hosts, NAME, &format!("{}/v2", upstream.url()), &entries)?;
             containerd.pull(&reference).await?;
             containerd.remove(image, &reference).await?;
             ensure!(
