@@ -10,7 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::ImageName;
 use darner_proto::outage::choice::{
-    ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag,
+    ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag, unknown_image,
 };
 use darner_proto::outage::report::StandingKind::{self, Imported, Private, Public};
 use darner_proto::outage::report::{RepositoryStanding, TagStanding};
@@ -103,9 +103,11 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         }
         let of_interest = self.images.iter().filter(|it| it.1.is_of_interest());
         let digests = BTreeSet::from_iter(of_interest.map(|((_, digest), _)| *digest));
+        let unknown = unknown_image();
         let mut found = Vec::new();
         for (tag, mut records) in tags {
-            if records.iter().any(|it| digests.contains(&it.tag.digest)) {
+            let mut named = records.iter().map(|it| it.tag.digest);
+            if named.any(|it| digests.contains(&it) || it == unknown) {
                 records.sort_by_key(|it| Reverse((it.tag.confirmed_ms, it.tag.digest, it.kind)));
                 let reference = Reference::Tag(tag.clone());
                 let pull = self.on_any_new_node(|new| self.pull_tag(&reference, &records, new));
@@ -184,9 +186,14 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             }
         }
         let withdrawn_ms = |kind| self.withdrawn.get(&(kind, tag)).copied();
+        // In a public repository, an anonymous client's 404 also outranks containerd's names, whose time is 0.
+        let of_names = withdrawn_ms(Public).filter(|_| self.is_public).map(|_| 0);
         let withdrawals = [
             (withdrawn_ms(Public).max(self.refused_ms), false),
-            (withdrawn_ms(Private).filter(|_| new.lists), true),
+            (
+                withdrawn_ms(Private).or(of_names).filter(|_| new.lists),
+                true,
+            ),
         ];
         let withdrawals = withdrawals.into_iter().filter_map(|(at_ms, is_private)| {
             at_ms.map(|at_ms| TagClaim::Withdrawal { at_ms, is_private })
@@ -280,7 +287,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         NameForecast {
             text: ImageName::new(self.repository.clone(), reference).to_string(),
             repository: Some(self.repository),
-            digest: Some(digest),
+            digest: Some(digest).filter(|it| *it != unknown_image()),
             is_private: kind == Private || kind == Public && !self.is_public,
             is_in_use: digests.into_iter().any(is_in_use),
             is_deleted: kind == Public && outcome == Err(Obstacle::Withdrawn),

@@ -244,6 +244,33 @@ fn a_tag_never_steps_back_to_an_earlier_image() {
 }
 
 #[test]
+fn a_tag_that_has_moved_past_the_mirrors_stays_in_the_list() {
+    let mut moved = holding(APP, Public, 1);
+    moved.tags[0].digest = darner_proto::outage::choice::unknown_image();
+    let tag = forecast(&question([node("a", Some("*"), [moved])]))
+        .items
+        .remove(0);
+    assert_eq!(
+        (&*tag.image, &*tag.digest, tag.verdict),
+        (APP, "", OutageVerdict::No)
+    );
+}
+
+#[test]
+fn a_name_in_containerd_does_not_replace_a_deleted_public_tag() {
+    let named = || node("a", Some("*"), [holding(APP, Private, 0)]);
+    let deleted = RepositoryStanding {
+        public_ms: 1,
+        ..withdrawal(Public, 2)
+    };
+    assert_eq!(cause([named()]), None);
+    assert_eq!(
+        cause([named(), node("b", Some("*"), [deleted])]),
+        Some(Withdrawn)
+    );
+}
+
+#[test]
 fn a_yes_names_only_the_platforms_that_the_nodes_hold() {
     let platforms = |nodes: &[ForecastNode]| forecast(&question(nodes)).items.remove(0).platforms;
     let (seed, mut arm) = (

@@ -42,7 +42,7 @@ struct KnownNames {
     tags: BTreeMap<Tag, TagRecord>,
     withdrawn: Vec<(Reference, u64)>,
     /// Its position among the most recently used repositories.
-    rank: Option<usize>,
+    rank: usize,
 }
 
 /// The image of one platform.
@@ -54,7 +54,8 @@ struct HeldPlatform<'a> {
     path: Vec<Digest>,
 }
 
-type NamesByRepository = HashMap<Repository, KnownNames>;
+#[derive(Default)]
+struct KnownRepositories(BTreeMap<(StandingKind, Repository), KnownNames>);
 
 impl ContentService {
     /// `stored` has the parsed manifests of both stores. Blocks.
@@ -74,25 +75,19 @@ impl ContentService {
             recorded_registries: self.0.public.parts().store.registries(),
             rules,
         };
-        let public = names_in(scan.public);
-        let mut private = private.map(names_in).unwrap_or_default();
-        scan.add_runtime_names(&mut private, &public);
-        let kinds = [
-            (StandingKind::Imported, names_of(imports)),
-            (StandingKind::Private, private),
-            (StandingKind::Public, public),
-        ];
-        let mut standings = Vec::new();
-        for (order, (kind, repositories)) in kinds.into_iter().enumerate() {
-            let images = repositories
-                .into_iter()
-                .filter(|it| !serves_models(&it.0.registry));
-            standings.extend(images.map(|(repository, names)| {
-                ((order, names.rank), scan.standing(repository, kind, names))
-            }));
+        let mut names = KnownRepositories::default();
+        names.add_records(StandingKind::Imported, imports);
+        if let Some(private) = private {
+            names.add_store(StandingKind::Private, private);
         }
-        standings.sort_by_key(|(order, _)| *order);
-        let repositories = Vec::from_iter(standings.into_iter().map(|(_, standing)| standing));
+        names.add_store(StandingKind::Public, scan.public);
+        scan.add_runtime_names(&mut names);
+        let mut names = Vec::from_iter(names.0);
+        names.retain(|((_, repository), _)| !serves_models(&repository.registry));
+        // A report that is too large keeps the most recently used repositories.
+        names.sort_by_key(|(_, names)| names.rank);
+        let standing = |((kind, repository), names)| scan.standing(repository, kind, names);
+        let repositories = Vec::from_iter(names.into_iter().map(standing));
         let entries = self.0.outage.0.entries.borrow().clone();
         let mut report = OutageReport {
             open_in_outage: entries.open_in_outage,
@@ -109,61 +104,54 @@ impl ContentService {
     }
 }
 
-fn names_of(records: Vec<RepositoryRecords>) -> NamesByRepository {
-    let mut found = NamesByRepository::new();
-    for (rank, records) in records.into_iter().enumerate() {
-        let names = found.entry(records.repository).or_default();
-        names.rank = Some(rank);
-        names.manifests.extend(records.manifests);
-        names.tags.extend(records.tags);
+impl KnownRepositories {
+    fn of(&mut self, kind: StandingKind, repository: Repository) -> &mut KnownNames {
+        self.0.entry((kind, repository)).or_default()
     }
-    found
-}
 
-fn names_in(store: &ContentStore) -> NamesByRepository {
-    let mut found = names_of(store.repositories());
-    for (repository, target, at_ms) in store.withdrawals() {
-        match target {
-            Some(ResolveTarget::Manifest(reference)) => found
-                .entry(repository)
-                .or_default()
-                .withdrawn
-                .push((reference, at_ms)),
-            None => drop(found.entry(repository).or_default()),
-            Some(ResolveTarget::Blob(_)) => {}
+    fn add_records(&mut self, kind: StandingKind, records: Vec<RepositoryRecords>) {
+        for (rank, records) in records.into_iter().enumerate() {
+            let names = self.of(kind, records.repository);
+            names.rank = rank;
+            names.manifests.extend(records.manifests);
+            names.tags.extend(records.tags);
         }
     }
-    found
+
+    fn add_store(&mut self, kind: StandingKind, store: &ContentStore) {
+        self.add_records(kind, store.repositories());
+        for (repository, target, at_ms) in store.withdrawals() {
+            let names = self.of(kind, repository);
+            // Clients ask for many signatures and lists that do not exist.
+            if let Some(ResolveTarget::Manifest(name)) = target
+                && !name.to_string().starts_with("sha256-")
+            {
+                names.withdrawn.push((name, at_ms));
+            }
+        }
+    }
 }
 
 impl ReportScan<'_> {
     /// An image of containerd counts as private until the registry has given it to an anonymous request.
-    fn add_runtime_names(&self, private: &mut NamesByRepository, public: &NamesByRepository) {
+    fn add_runtime_names(&self, known: &mut KnownRepositories) {
         for ((repository, reference), digest) in &self.runtime.names {
-            let is_public = |digest: &Digest| {
-                self.public.public_since(repository).is_some()
-                    && public
-                        .get(repository)
-                        .is_some_and(|it| it.manifests.contains(digest))
-            };
+            let public = known.0.get(&(StandingKind::Public, repository.clone()));
+            let public = public.filter(|_| self.public.public_since(repository).is_some());
+            let is_public =
+                |digest: &Digest| public.is_some_and(|it| it.manifests.contains(digest));
             let Some(digest) = digest.filter(|it| !is_public(it)) else {
                 continue;
             };
-            let names = private.entry(repository.clone()).or_default();
+            let names = known.of(StandingKind::Private, repository.clone());
             names.manifests.insert(digest);
             if let Reference::Tag(tag) = reference
-                && names
-                    .tags
-                    .get(tag)
-                    .is_none_or(|record| record.checked_ms == 0)
+                && names.tags.get(tag).is_none_or(|it| it.checked_ms == 0)
             {
-                names.tags.insert(
-                    tag.clone(),
-                    TagRecord {
-                        digest,
-                        checked_ms: 0,
-                    },
-                );
+                let checked_ms = 0;
+                names
+                    .tags
+                    .insert(tag.clone(), TagRecord { digest, checked_ms });
             }
         }
     }
@@ -172,98 +160,76 @@ impl ReportScan<'_> {
         &self,
         repository: Repository,
         kind: StandingKind,
-        mut names: KnownNames,
+        names: KnownNames,
     ) -> RepositoryStanding {
-        let (service, mut standing) = (
-            &self.service.0,
-            RepositoryStanding::new(repository.clone(), kind),
-        );
-        let (resolver, swarm) = (&service.resolver, &service.public.parts().swarm);
-        // Clients ask for many signatures and lists that do not exist.
-        names.tags.retain(|tag, _| referrers_subject(tag).is_none());
-        names.withdrawn.retain(
-            |(name, _)| !matches!(name, Reference::Tag(tag) if tag.as_str().starts_with("sha256-")),
-        );
-        // Such a withdrawal only says that the tag has moved to a manifest which this node lacks.
-        names.withdrawn.retain(|(name, at_ms)| {
-            !matches!(name, Reference::Tag(tag) if names.tags.get(tag).is_some_and(|it| it.checked_ms == *at_ms && kind == StandingKind::Public))
-        });
+        let mut standing = RepositoryStanding::new(repository.clone(), kind);
+        let (service, resolver) = (self.service, &self.service.0.resolver);
         match kind {
             StandingKind::Public => {
                 standing.public_ms = self.public.public_since(&repository).unwrap_or(0);
                 standing.until_ms = resolver.served_until_ms(&repository, None);
                 standing.refused_ms = resolver.withdrawn_at(&repository, None).unwrap_or(0);
-                standing.seeds_decline = swarm.seeds_decline(&repository);
+                standing.seeds_decline = service.0.public.parts().swarm.seeds_decline(&repository);
             }
             StandingKind::Private => {
-                standing.is_kept_on_node = self
-                    .rules
-                    .as_ref()
-                    .is_none_or(|it| !it.private.sharing.is_shared(&repository.registry));
-                let upstream = resolver.upstreams().get(&repository.registry);
-                let is_relayed = resolver.has_seeds(&repository)
-                    && self.recorded_registries.contains(&repository.registry);
+                let (rules, registry) = (self.rules.as_ref(), &repository.registry);
+                standing.is_kept_on_node =
+                    rules.is_none_or(|it| !it.private.sharing.is_shared(registry));
+                let upstream = resolver.upstreams().get(registry);
+                let is_relayed =
+                    resolver.has_seeds(&repository) && self.recorded_registries.contains(registry);
                 standing.is_never_answered =
-                    !is_relayed && upstream.is_none_or(|it| !self.service.is_answered_by(&it));
-                if standing.is_never_answered || !self.service.opens_in_outage(&repository) {
+                    !is_relayed && upstream.is_none_or(|it| !service.is_answered_by(&it));
+                if standing.is_never_answered || !service.opens_in_outage(&repository) {
                     standing.until_ms = 0;
                 }
             }
             StandingKind::Imported => {}
         }
-        for (tag, record) in &names.tags {
-            let until_ms = match kind {
-                StandingKind::Public => resolver.served_until_ms(&repository, Some((tag, record))),
-                StandingKind::Private
-                    if self
-                        .rules
-                        .as_ref()
-                        .is_none_or(|it| !it.serves_stale_tags(&repository)) =>
-                {
-                    0
-                }
-                StandingKind::Private | StandingKind::Imported => standing.until_ms,
-            };
-            standing.tags.push(TagStanding {
-                tag: tag.clone(),
-                digest: record.digest,
-                confirmed_ms: record.checked_ms,
-                renewed_ms: match kind {
-                    StandingKind::Public => {
-                        self.public.tag_renewed_at(&repository, tag).unwrap_or(0)
-                    }
-                    StandingKind::Private | StandingKind::Imported => 0,
-                },
-                until_ms,
-                vouches: match (kind, &self.rules) {
-                    (StandingKind::Public, _) => self.public.tag_vouches(&repository, tag),
-                    (StandingKind::Private, Some(rules)) => {
-                        rules.private.store().tag_vouches(&repository, tag)
-                    }
-                    _ => record.checked_ms > 0,
-                },
-                is_blocked: service.blocked.tag(&repository, tag),
-                hides_public: kind == StandingKind::Private
-                    && self
-                        .rules
-                        .as_ref()
-                        .is_some_and(|it| it.private.store().tag_hides_public(&repository, tag)),
-            });
-        }
         let mut roots = self.roots(names.manifests.iter());
-        roots.extend(
-            names
-                .tags
-                .values()
-                .map(|record| record.digest)
-                .filter(|it| self.manifest(it).is_some()),
-        );
-        standing.images = roots
-            .into_iter()
-            .map(|root| self.image(&standing, root))
-            .collect();
+        for (tag, record) in &names.tags {
+            if referrers_subject(tag).is_none() {
+                standing.tags.push(self.tag(&standing, tag, record));
+                // A tag may name one platform of an index. An owner has the record without the image.
+                roots.extend(
+                    names
+                        .manifests
+                        .get(&record.digest)
+                        .filter(|it| self.manifest(it).is_some()),
+                );
+            }
+        }
+        standing.images = Vec::from_iter(roots.iter().map(|root| self.image(&standing, *root)));
         standing.withdrawn = names.withdrawn;
         standing
+    }
+
+    fn tag(&self, standing: &RepositoryStanding, tag: &Tag, record: &TagRecord) -> TagStanding {
+        let (repository, resolver) = (&standing.repository, &self.service.0.resolver);
+        let mut reported = TagStanding {
+            tag: tag.clone(),
+            digest: record.digest,
+            confirmed_ms: record.checked_ms,
+            renewed_ms: 0,
+            until_ms: standing.until_ms,
+            vouches: false,
+            is_blocked: self.service.0.blocked.tag(repository, tag),
+            hides_public: false,
+        };
+        match (standing.kind, &self.rules) {
+            (StandingKind::Public, _) => {
+                reported.until_ms = resolver.served_until_ms(repository, Some((tag, record)));
+                reported.renewed_ms = self.public.tag_renewed_at(repository, tag).unwrap_or(0);
+                reported.vouches = self.public.tag_vouches(repository, tag);
+            }
+            (StandingKind::Private, Some(rules)) if rules.serves_stale_tags(repository) => {
+                reported.vouches = rules.private.store().tag_vouches(repository, tag);
+                reported.hides_public = rules.private.store().tag_hides_public(repository, tag);
+            }
+            (StandingKind::Private, _) => reported.until_ms = 0,
+            (StandingKind::Imported, _) => {}
+        }
+        reported
     }
 
     fn manifest(&self, digest: &Digest) -> Option<&HeldManifest> {
@@ -317,10 +283,9 @@ impl ReportScan<'_> {
         let (service, mut platforms) = (self.service, Vec::new());
         let mut is_blocked = service.is_repository_blocked(&standing.repository);
         for HeldPlatform { image, name, path } in self.platforms(root, String::new(), &[]) {
-            let is_open =
-                |it| self.opens_manifest(standing, it) && !self.is_withdrawn(standing, it);
             // Another node may give out the index.
-            let is_open = path.iter().skip(usize::from(path.len() > 1)).all(is_open);
+            let mut own = path.iter().skip(usize::from(path.len() > 1));
+            let is_open = own.all(|it| self.opens_manifest(standing, it));
             let blobs = || image.blobs.iter().map(|blob| &blob.digest);
             is_blocked |= blobs().chain(&path).any(|it| service.is_blocked(it));
             platforms.push(PlatformStanding {
@@ -355,11 +320,8 @@ impl ReportScan<'_> {
     }
 
     fn links(&self, digest: &Digest) -> impl Iterator<Item = &Repository> {
-        self.private_links
-            .get(digest)
-            .into_iter()
-            .flatten()
-            .map(|it| &**it)
+        let links = self.private_links.get(digest);
+        links.into_iter().flatten().map(|it| &**it)
     }
 
     fn is_held(&self, kind: StandingKind, digest: &Digest) -> bool {
@@ -368,32 +330,11 @@ impl ReportScan<'_> {
         self.public.size_of(digest).is_some() || kind == StandingKind::Private && in_private()
     }
 
-    fn is_withdrawn(&self, standing: &RepositoryStanding, digest: &Digest) -> bool {
-        let (repository, target) = (
-            &standing.repository,
-            ResolveTarget::Manifest(Reference::Digest(*digest)),
-        );
-        match standing.kind {
-            StandingKind::Public => self
-                .public
-                .withdrawn_at(repository, Some(&target))
-                .is_some(),
-            StandingKind::Private => self
-                .rules
-                .as_ref()
-                .is_some_and(|it| it.objection(repository, &target).is_some()),
-            StandingKind::Imported => false,
-        }
-    }
-
     fn opens_manifest(&self, standing: &RepositoryStanding, digest: &Digest) -> bool {
         let registry = &standing.repository.registry;
         match standing.kind {
             StandingKind::Private => {
-                let rules = self
-                    .rules
-                    .as_ref()
-                    .filter(|_| self.service.opens_in_outage(&standing.repository));
+                let rules = self.rules.as_ref().filter(|_| standing.until_ms > 0);
                 rules.is_some_and(|it| it.content(registry, digest, self.links(digest)).is_some())
             }
             kind => self.is_held(kind, digest) && self.opens_blob(standing, digest),
