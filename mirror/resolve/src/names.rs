@@ -85,7 +85,6 @@ pub struct Resolver {
     renewals: Arc<RenewalChecks>,
     knowledge: Arc<NodeKnowledge>,
     starting_until: Instant,
-    takes_tags_only_from_seeds: bool,
 }
 
 /// The program that a look-up is for.
@@ -117,6 +116,7 @@ impl Resolver {
             swarm: swarm.clone(),
             peers,
             shutdown: shutdown.clone(),
+            takes_tags_only_from_seeds,
         };
         let knowledge = Arc::new(NodeKnowledge {
             nodes: nodes.clone(),
@@ -130,7 +130,6 @@ impl Resolver {
             lookups: Arc::new(Flights::new(shutdown)),
             renewals: Arc::default(),
             starting_until: Instant::now() + STARTUP_GRACE,
-            takes_tags_only_from_seeds,
         }
     }
 
@@ -223,7 +222,7 @@ impl Resolver {
     }
 
     pub fn takes_tags_only_from_seeds(&self) -> bool {
-        self.takes_tags_only_from_seeds
+        self.nodes.takes_tags_only_from_seeds
     }
 
     /// Whether a seed has a part in the repository.

@@ -32,6 +32,7 @@ pub(super) struct OtherNodes {
     pub(super) swarm: SwarmHandle,
     pub(super) peers: Peers,
     pub(super) shutdown: ProcessShutdown,
+    pub(super) takes_tags_only_from_seeds: bool,
 }
 
 impl OtherNodes {

@@ -142,8 +142,8 @@ impl OtherNodes {
     async fn ask_to_confirm(&self, mut owners: Vec<Host>, name: &HeldName) -> (Claims, bool) {
         let (mut claims, me) = (Claims::new(), self.swarm.me());
         let are_seeds = me.role != Role::Seed && owners.iter().any(|it| it.role == Role::Seed);
-        let mut mirrors =
-            are_seeds.then(|| owners::all(&name.repository, &self.swarm.mirror_owners()));
+        let mut mirrors = (are_seeds && !self.takes_tags_only_from_seeds)
+            .then(|| owners::all(&name.repository, &self.swarm.mirror_owners()));
         loop {
             for owner in owners.iter().filter(|it| it.id != me.id) {
                 claims.extend(self.claims_of(owner, &name.question()).await);

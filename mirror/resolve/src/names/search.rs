@@ -126,7 +126,7 @@ impl Resolver {
     pub fn tag_trust(&self, repository: &Repository, takes_one_word: bool) -> TagTrust {
         TagTrust {
             takes_one_word,
-            ignores_mirrors: self.takes_tags_only_from_seeds && self.has_seeds(repository),
+            ignores_mirrors: self.nodes.takes_tags_only_from_seeds && self.has_seeds(repository),
         }
     }
 
