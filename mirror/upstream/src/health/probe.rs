@@ -17,7 +17,7 @@ use http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::{Request, Response, Url};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::TrafficEvent;
 use super::verdict::{DownCause, FailingCause, ProbeFindings, ProbeResponse};
@@ -34,6 +34,8 @@ use crate::tunnel::tunnel_status;
 
 /// The other manifests are requested unless the first is served within this time.
 const FIRST_MANIFEST_WAIT: Duration = Duration::from_millis(300);
+/// A connection has this much longer than `connect_timeout`, and a late one has this long for its response.
+const BEYOND_CONNECT: Duration = Duration::from_secs(2);
 const NOT_SENT: ProbeResponse = ProbeResponse::Failing(FailingCause::Connection);
 const SILENCE: ProbeResponse = ProbeResponse::Down(DownCause::Silence);
 const NO_CONNECTION: ProbeResponse = ProbeResponse::Down(DownCause::NoConnection);
@@ -279,14 +281,17 @@ async fn send(
     let answer = pool.execute(client, request, |client, request| async move {
         client.execute(request).await
     });
+    let limit = SLOW_REGISTRY.max(transport.setup.settings.connect_timeout + BEYOND_CONNECT);
     let until_late = async {
         report(DownCause::NoConnection);
-        if timeout_at(sent_at + SLOW_REGISTRY, connected.wait())
-            .await
-            .is_ok()
-        {
+        if timeout(limit, connected.wait()).await.is_ok() {
             report(DownCause::Silence);
-            sleep_until(sent_at + SLOW_REGISTRY).await;
+            sleep(
+                SLOW_REGISTRY
+                    .saturating_sub(sent_at.elapsed())
+                    .max(BEYOND_CONNECT),
+            )
+            .await;
         }
     };
     let answer = tokio::select! {
@@ -308,7 +313,7 @@ async fn send(
             let fault = UpstreamFault::network(error);
             contact.record(sent_at, &fault);
             let failure = without_response(endpoint, fault, &url);
-            Err(timeout_at(sent_at + SLOW_REGISTRY, failure)
+            Err(timeout_at(sent_at + limit, failure)
                 .await
                 .unwrap_or(NOT_SENT))
         }
