@@ -171,7 +171,9 @@ mod tests {
         let (access, _directory) = access();
         let canary = HeaderValue::from_static("Bearer canary-5ecre7");
         let other = HeaderValue::from_static("Bearer canary-5ecre8");
-        let caller = |repository, credential| access.grant_key(&repository, credential);
+        let caller = |repository, credential: &HeaderValue| {
+            access.grant_key(&repository, credential.as_bytes())
+        };
         let me = caller(repository("a.test", "b/c"), &canary);
         assert_eq!(me, caller(repository("a.test", "b/c"), &canary));
         assert_ne!(me, caller(repository("a.test", "b/c"), &other));
@@ -180,7 +182,7 @@ mod tests {
         let digest = darner_proto::digest::Digest::sha256(b"");
         access
             .grants()
-            .give(access.now(), me, Some(digest), GRANT_LIFETIME);
+            .give(access.now(), me, (digest, true), GRANT_LIFETIME);
         let debug = format!("{access:?} {me:?}");
         assert!(!debug.contains("canary"), "{debug}");
     }

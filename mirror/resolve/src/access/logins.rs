@@ -194,7 +194,6 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let session = LoginSession {
             header: None,
-            answered: Arc::default(),
             began_at: at(10),
             life: Duration::from_secs(1000),
         };

@@ -205,15 +205,12 @@ mod tests {
 
     fn reply(content: &[u8], size: u64) -> ResolveReply {
         ResolveReply::Found(Resolved {
-            outage: None,
-            renewed_age_ms: None,
             digest: Digest::sha256(content),
             media_type: "application/x".to_owned(),
             size,
             age_ms: 5,
             public_ms: 6,
             stale: false,
-            fresh_by_default: true,
             unchallenged: true,
             content: content.to_vec(),
         })
@@ -240,11 +237,11 @@ mod tests {
         let tag = ResolveTarget::Manifest(Reference::Tag("v1".parse().unwrap()));
         let manifest = br#"{"mediaType":"a/b"}"#;
         let found = |role| match accept(reply(manifest, 19), &tag, &host("other", role)) {
-            Some(LookupAnswer::Found(found)) => (found.media_type, found.stale),
+            Some(LookupAnswer::Found(found)) => found.media_type,
             other => panic!("{other:?}"),
         };
-        assert_eq!(found(Role::Mirror), ("a/b".to_owned(), true));
-        assert_eq!(found(Role::Seed), ("application/x".to_owned(), false));
+        assert_eq!(found(Role::Mirror), "a/b");
+        assert_eq!(found(Role::Seed), "application/x");
     }
 
     #[test]

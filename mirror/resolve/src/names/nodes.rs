@@ -132,7 +132,8 @@ impl OtherNodes {
         let _ = timeout(timeouts::HELD_RECORD, asked).await;
     }
 
-    /// Records the withdrawal of `target` or of its repository, if an owner has one.
+    /// Records the withdrawal of `target` or of its repository, if an owner has one. It also records the content that an owner holds,
+    /// since a search for holders needs a scheduler.
     pub(super) async fn learn_withdrawal(&self, repository: &Repository, target: &ResolveTarget) {
         let (owners, request) = (
             self.other_owners(repository),
@@ -141,7 +142,7 @@ impl OtherNodes {
         join_all(
             owners
                 .iter()
-                .map(|it| self.exchange(it, &request, timeouts::HELD_RECORD)),
+                .map(|it| self.ask_node(it, &request, timeouts::HELD_RECORD)),
         )
         .await;
     }
@@ -212,7 +213,7 @@ impl OtherNodes {
     }
 
     /// Asks another node and records the content that it has found. `None` if no usable answer arrives in time.
-    async fn ask_node(
+    pub(super) async fn ask_node(
         &self,
         host: &Host,
         request: &ResolveRequest,

@@ -81,13 +81,9 @@ mod tests {
             .clone()
         };
         let owner = first(&hosts);
-        let next = next_seed(&repository("a"), &hosts, &owner.id).unwrap();
+        let next = all(&repository("a"), &trusted(&tag(), hosts.clone())).remove(1);
         hosts.retain(|host| host.id != owner.id);
         assert_eq!(first(&hosts), next);
-        assert_eq!(
-            next_seed(&repository("a"), std::slice::from_ref(&owner), &owner.id),
-            None
-        );
     }
 
     #[test]

@@ -23,6 +23,8 @@ use darner_mirror_swarm::{InventoryCallbacks, Schedulers};
 use darner_mock::{MANIFEST, MockRegistry};
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Repository};
+use darner_proto::outage::choice::{ClaimSource, TagGap, TagTrust, choose_tag};
+use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::{
     PATH_PREFIX, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
 };
@@ -115,6 +117,7 @@ impl ResolverTestNode {
         );
         let routes = Router::new()
             .route(&format!("{PATH_PREFIX}/resolve"), post(answer))
+            .route(&format!("{PATH_PREFIX}/claims"), post(claims))
             .with_state(resolver.clone());
         let draining = shutdown.clone();
         shutdown.spawn(async move {
@@ -140,7 +143,66 @@ impl ResolverTestNode {
             .await
     }
 
+    async fn set_owners(&self, owners: &[Host]) {
+        self.membership
+            .send_modify(|view| Arc::make_mut(view).seeds = owners.to_vec());
+        let mut known = self.resolver.nodes.swarm.watch_owners();
+        let are_known = known.wait_for(|it| it.len() == owners.len());
+        timeout(MINUTE / 4, are_known).await.unwrap().unwrap();
+    }
+
+    /// The digest of `v1` that this node vouches for.
+    fn vouched(&self, name: &str) -> Option<Digest> {
+        let claims = self.resolver.nodes.own_claims(&question(name));
+        let claims = Vec::from_iter(claims.into_iter().map(|it| (ClaimSource::Own, it)));
+        Some(choose_tag(&claims, TagTrust::default()).ok()?.digest)
+    }
+
+    async fn until_vouched(&self, name: &str, digest: Option<Digest>) {
+        let is_vouched = async {
+            while self.vouched(name) != digest {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(MINUTE / 4, is_vouched).await.unwrap();
+    }
+
+    /// The record of `v1` that the search finds at this node, its owners and the `holders`.
+    async fn chosen(&self, name: &str, holders: &[Host]) -> Result<ClaimedRecord, TagGap> {
+        let claims = self
+            .resolver
+            .search_tag(&question(name), holders.to_vec())
+            .await;
+        choose_tag(&claims, TagTrust::default())
+    }
+
+    /// What the cluster holds for a client of this node. The only tag is `v1`.
+    async fn covered(&self, name: &str, target: &ResolveTarget) -> Option<PublicContent> {
+        let digest = match digest_of(target) {
+            Some(digest) => *digest,
+            None => self.chosen(name, &[]).await.ok()?.digest,
+        };
+        self.resolver
+            .held(&repository_named(name), &target.by_digest(digest))
+            .await
+    }
+
+    /// As [`Self::covered`], after a look-up that must fail.
+    async fn in_outage(&self, name: &str, target: &ResolveTarget) -> Option<PublicContent> {
+        let answer = self
+            .resolver
+            .look_up(&repository_named(name), target, Asker::Client, &budget())
+            .await;
+        assert!(answer.failure().is_some(), "{answer:?}");
+        self.covered(name, target).await
+    }
+
+    /// What this node gives another from its own records. The only tag is `v1`.
     async fn held(&self, name: &str, target: ResolveTarget) -> ResolveReply {
+        let target = match (digest_of(&target), self.vouched(name)) {
+            (None, Some(digest)) => target.by_digest(digest),
+            _ => target,
+        };
         let request = ResolveRequest {
             repository: repository_named(name),
             target,
@@ -176,6 +238,20 @@ async fn answer(State(resolver): State<Resolver>, body: Bytes) -> axum::response
         &resolver.nodes.records.store,
         &reply,
     ))
+}
+
+async fn claims(State(resolver): State<Resolver>, body: Bytes) -> Vec<u8> {
+    let (arrived_ms, question) = (now_ms(), wire::ClaimQuestion::decode(body).unwrap());
+    let (claims, declined) = resolver.answer_claims(&question.try_into().unwrap()).await;
+    wire::Claims {
+        declined,
+        ..wire::Claims::of(&claims, arrived_ms)
+    }
+    .encode_to_vec()
+}
+
+fn question(repository: &str) -> ClaimQuestion {
+    ClaimQuestion::new(&repository_named(repository), &"v1".parse().unwrap())
 }
 
 fn repository_named(repository: &str) -> Repository {
@@ -379,16 +455,18 @@ async fn forwarded_tag_keeps_its_age() {
     let fake = MockRegistry::start();
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
-    found(owner.tag("a", "v1").await);
+    let (repository, tag) = (repository_named("a"), "v1".parse().unwrap());
+    let record = TagRecord {
+        digest: found(owner.tag("a", "v1").await).digest,
+        checked_ms: now_ms() - 30_000,
+    };
+    owner.store.set_tag(&repository, &tag, &record).unwrap();
     let node =
         ResolverTestNode::start("me", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
     let resolved = found(node.tag("a", "v1").await);
-    let kept = found(node.held("a", v1()).await);
-    let owners = found(owner.held("a", v1()).await);
-    assert!(kept.age_ms >= resolved.age_ms);
-    // The owner was asked last and still knows the shortest age.
-    assert!(kept.age_ms + 5000 >= owners.age_ms);
-    assert!(kept.public_ms <= resolved.public_ms);
+    assert!(resolved.age_ms >= 30_000);
+    // The response's way to this node does not count.
+    assert!(node.store.tag(&repository, &tag).unwrap().checked_ms <= record.checked_ms + 5000);
 }
 
 #[tokio::test]
@@ -420,7 +498,7 @@ async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
 }
 
 #[tokio::test]
-async fn newest_answer_of_several_holders_is_used_and_cached() {
+async fn the_newest_record_of_the_owners_is_chosen_and_their_content_is_cached() {
     let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let older = ResolverTestNode::start("older", &fake, MINUTE, &[]).await;
@@ -440,32 +518,15 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     found(younger.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
 
-    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
-    let holders = [older.host.clone(), younger.host.clone()];
-    let answer = node
-        .resolver
-        .nodes
-        .newest(
-            &holders,
-            &repository_named("a"),
-            &v1(),
-            StalenessLimit::Stretched,
-        )
-        .await;
-    assert_eq!(answer.map(|found| found.digest), Some(moved));
-    assert_eq!(found(node.held("a", v1()).await).digest, moved);
-    let layer = ResolveTarget::Blob(image.layer);
-    let answer = node
-        .resolver
-        .nodes
-        .newest(
-            &holders,
-            &repository_named("a"),
-            &layer,
-            StalenessLimit::Stretched,
-        )
-        .await;
-    assert_eq!(answer.map(|found| found.size), Some(1000));
+    let owners = [older.host.clone(), younger.host.clone()];
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &owners).await;
+    assert_eq!(
+        node.covered("a", &v1()).await.map(|it| it.digest),
+        Some(moved)
+    );
+    found(node.held("a", v1().by_digest(moved)).await);
+    let layer = node.covered("a", &ResolveTarget::Blob(image.layer)).await;
+    assert_eq!(layer.map(|found| found.size), Some(1000));
     let kept = found(
         node.resolver
             .blob(&repository_named("a"), &image.layer)
@@ -487,19 +548,18 @@ async fn the_only_holder_may_answer_late() {
     };
     let answer_late = async |resolver: State<Resolver>, body: Bytes| {
         tokio::time::sleep(darner_proto::timeouts::HELD_RECORD * 6 / 5).await;
-        answer(resolver, body).await
+        claims(resolver, body).await
     };
     let routes = Router::new()
-        .route(&format!("{PATH_PREFIX}/resolve"), post(answer_late))
+        .route(&format!("{PATH_PREFIX}/claims"), post(answer_late))
         .with_state(holder.resolver.clone());
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
-    let (nodes, limit) = (&node.resolver.nodes, StalenessLimit::Stretched);
-    let (holders, repository, target) = ([busy], repository_named("a"), v1());
+    let holders = [busy];
     let found = tokio::select! {
-        found = nodes.newest(&holders, &repository, &target, limit) => found,
+        found = node.chosen("a", &holders) => found,
         ended = axum::serve(listener, routes) => panic!("{ended:?}"),
     };
-    assert_eq!(found.map(|found| found.digest), Some(image.manifest));
+    assert_eq!(found.map(|found| found.digest), Ok(image.manifest));
 }
 
 #[tokio::test]
@@ -565,13 +625,4 @@ async fn records_from_the_future_are_replaced() {
     assert_eq!(fake.asked(""), request_count);
     fake.fail(Some(StatusCode::SERVICE_UNAVAILABLE));
     found(node.tag("a", "v1").await);
-}
-
-pub(crate) fn with_paused_time<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap()
-        .block_on(test)
 }

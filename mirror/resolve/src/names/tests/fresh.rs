@@ -96,11 +96,7 @@ async fn the_copy_at_the_next_seed_causes_no_request() {
     let two = ResolverTestNode::start("two", &fake, Duration::ZERO, &[]).await;
     let seeds = vec![one.host.clone(), two.host.clone()];
     for seed in [&one, &two] {
-        seed.membership
-            .send_modify(|view| Arc::make_mut(view).seeds = seeds.clone());
-        while seed.resolver.nodes.swarm.owners().len() < 2 {
-            tokio::task::yield_now().await;
-        }
+        seed.set_owners(&seeds).await;
     }
     let mirror =
         ResolverTestNode::start_as(("me", Role::Mirror), &fake, Duration::ZERO, &seeds).await;
@@ -108,36 +104,23 @@ async fn the_copy_at_the_next_seed_causes_no_request() {
         let pushed = push(&fake, version);
         found(mirror.tag("a", "v1").await);
         for seed in [&one, &two] {
-            let copied = async {
-                while !matches!(seed.held("a", v1()).await, ResolveReply::Found(held) if held.digest == pushed)
-                {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-            };
-            timeout(MINUTE, copied).await.unwrap();
+            seed.until_vouched("a", Some(pushed)).await;
         }
     }
     assert_eq!(fake.asked("HEAD "), 2);
 }
 
 #[tokio::test]
-async fn only_a_seed_that_was_told_to_cache_tags_decides_for_its_mirrors() {
-    for is_earlier_version in [false, true] {
-        let fake = MockRegistry::start();
-        let before = push(&fake, 1);
-        let mut seed = ResolverTestNode::start("seed", &fake, MINUTE, &[]).await;
-        let mut cached = found(seed.tag("a", "v1").await);
-        (cached.age_ms, cached.fresh_by_default) = (30_000, !is_earlier_version);
-        let reply = wire::ResolveReply::from(&ResolveReply::Found(cached)).encode_to_vec();
-        let server = darner_mock::MockServer::start(move |_| MockResponse::new(200, reply.clone()));
-        seed.host.address = server.address().to_string();
-        let after = push(&fake, 2);
-        let mirror =
-            ResolverTestNode::start_as(("me", Role::Mirror), &fake, Duration::ZERO, &[seed.host])
-                .await;
-        let expected = if is_earlier_version { after } else { before };
-        assert_eq!(found(mirror.tag("a", "v1").await).digest, expected);
-    }
+async fn a_seed_that_caches_tags_decides_for_its_mirrors() {
+    let fake = MockRegistry::start();
+    let before = push(&fake, 1);
+    let seed = ResolverTestNode::start("seed", &fake, MINUTE, &[]).await;
+    found(seed.tag("a", "v1").await);
+    push(&fake, 2);
+    let seeds = std::slice::from_ref(&seed.host);
+    let mirror =
+        ResolverTestNode::start_as(("me", Role::Mirror), &fake, Duration::ZERO, seeds).await;
+    assert_eq!(found(mirror.tag("a", "v1").await).digest, before);
 }
 
 #[tokio::test]

@@ -70,6 +70,9 @@ async fn an_order_by_tag_gets_no_fresh_answer_while_upstream_is_down() {
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(ordered(&node).await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    assert!(found(ordered(&node).await).stale);
+    assert!(matches!(
+        ordered(&node).await,
+        ResolveReply::Unavailable { .. }
+    ));
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);
 }

@@ -3,14 +3,13 @@
 use super::*;
 
 #[tokio::test]
-async fn stale_answers_are_served_while_upstream_is_down() {
+async fn held_content_is_found_while_upstream_is_down() {
     let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    let tag = found(node.tag("a", "v1").await);
-    assert!(tag.stale);
+    let tag = node.in_outage("a", &v1()).await.unwrap();
     assert_eq!(tag.digest, image.manifest);
     let by_digest = Reference::Digest(image.manifest);
     let by_digest = found(
@@ -19,20 +18,19 @@ async fn stale_answers_are_served_while_upstream_is_down() {
             .await,
     );
     assert!(!by_digest.stale);
-    let never_seen = node.tag("b", "v1").await;
-    assert!(matches!(never_seen, ResolveReply::Unavailable { .. }));
+    assert!(node.in_outage("b", &v1()).await.is_none());
 }
 
 #[tokio::test]
-async fn each_stale_answer_follows_a_failed_request_and_a_retry() {
+async fn each_failed_look_up_follows_a_failed_request_and_a_retry() {
     let fake = MockRegistry::start();
     fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    assert!(found(node.tag("a", "v1").await).stale);
+    node.in_outage("a", &v1()).await.unwrap();
     let request_count = fake.asked("");
-    assert!(found(node.tag("a", "v1").await).stale);
+    node.in_outage("a", &v1()).await.unwrap();
     assert!(fake.asked("") >= request_count + 2);
     fake.fail(None);
     assert!(!found(node.tag("a", "v1").await).stale);
@@ -49,32 +47,26 @@ async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
     node.store
         .set_public(&repository_named("a"), hours_ago(23))
         .unwrap();
-    let layer = found(
-        node.resolver
-            .blob(&repository_named("a"), &image.layer)
-            .await,
-    );
+    let target = ResolveTarget::Blob(image.layer);
+    let layer = node.in_outage("a", &target).await.unwrap();
     assert!(layer.stale && layer.public_ms <= 3_600_000);
     node.store
         .set_public(&repository_named("a"), hours_ago(24))
         .unwrap();
-    let layer = node
-        .resolver
-        .blob(&repository_named("a"), &image.layer)
-        .await;
-    assert!(
-        matches!(layer, ResolveReply::Unavailable { .. }),
-        "{layer:?}"
-    );
+    assert!(node.in_outage("a", &target).await.is_none());
 }
 
 /// A node with `public_registry` set and a `tag_ttl` of zero.
 async fn beside_public(fake: &MockRegistry) -> ResolverTestNode {
+    named_beside_public("me", fake).await
+}
+
+async fn named_beside_public(name: &str, fake: &MockRegistry) -> ResolverTestNode {
     let settings = settings::UpstreamSettings {
         public_registry: true,
         ..settings_for(fake, Duration::ZERO)
     };
-    ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await
+    ResolverTestNode::start_with((name, Role::Seed), settings, &[]).await
 }
 
 #[tokio::test]
@@ -88,9 +80,11 @@ async fn refusing_all_requests_is_an_outage() {
     }
     fake.fail(Some(StatusCode::UNAUTHORIZED));
     for _ in 0..3 {
-        let tag = found(node.tag("a/b", "v1").await);
-        assert_eq!((tag.digest, tag.stale), (image.manifest, true));
-        assert!(found(node.tag("c/d", "v1").await).stale);
+        assert_eq!(
+            node.in_outage("a/b", &v1()).await.unwrap().digest,
+            image.manifest
+        );
+        node.in_outage("c/d", &v1()).await.unwrap();
     }
     // Each refusal has its own probe, which asks for both repositories.
     assert_eq!(fake.asked("HEAD /v2/c/d/manifests/sha256:"), 6);
@@ -134,7 +128,7 @@ async fn cached_token_does_not_hide_a_token_service_outage() {
     fake.refuse_tokens();
     // The token for `a` has expired, that for `b` has not.
     fake.allow("a", &["Bearer new"]);
-    assert!(found(node.tag("a", "v1").await).stale);
+    node.in_outage("a", &v1()).await.unwrap();
     assert!(!found(node.tag("b", "v1").await).stale);
 }
 
@@ -143,24 +137,22 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
     let fake = MockRegistry::start();
     fake.image("a", 1000);
     fake.image("b", 1000);
-    let (node, seed) = (beside_public(&fake).await, beside_public(&fake).await);
+    let (node, seed) = (
+        beside_public(&fake).await,
+        named_beside_public("seed", &fake).await,
+    );
     for repository in ["a", "b"] {
         found(node.tag(repository, "v1").await);
     }
-    let ask = async || {
-        let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Owner);
-        let answer = node.resolver.nodes.ask_node(&seed.host, &request, MINUTE);
-        answer.await
-    };
-    fake.fail(Some(StatusCode::UNAUTHORIZED));
-    assert!(matches!(
-        ask().await,
-        Some(LookupAnswer::Unavailable { .. })
-    ));
-    // A seed whose address is refused counts as absent.
-    fake.fail(Some(StatusCode::FORBIDDEN));
-    assert!(ask().await.is_none());
-    found(node.held("a", v1()).await);
+    node.set_owners(std::slice::from_ref(&seed.host)).await;
+    for status in [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN] {
+        fake.fail(Some(status));
+        assert_eq!(
+            node.tag("a", "v1").await,
+            LookupAnswer::from(FailureCause::RefusesAll).into()
+        );
+        found(node.held("a", v1()).await);
+    }
 }
 
 #[tokio::test]
@@ -204,12 +196,12 @@ async fn a_node_whose_clock_is_behind_serves_what_it_holds() {
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     for behind_ms in [600_000, now_ms()] {
         date_records(&node, image.manifest, now_ms() + behind_ms);
-        assert!(found(node.tag("a", "v1").await).stale);
-        found(
-            node.resolver
-                .blob(&repository_named("a"), &image.layer)
-                .await,
-        );
+        for target in [v1(), ResolveTarget::Blob(image.layer)] {
+            assert!(
+                node.in_outage("a", &target).await.is_some(),
+                "{behind_ms}: {target:?}"
+            );
+        }
     }
 }
 
@@ -228,8 +220,9 @@ async fn a_long_tag_stale_applies_to_digests_and_is_not_extended_by_other_nodes(
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let (repository, then) = (repository_named("a"), now_ms() - 29 * day_ms);
     date_records(&seed, image.manifest, then);
-    assert!(found(mirror.tag("a", "v1").await).stale);
-    found(mirror.resolver.blob(&repository, &image.layer).await);
+    for target in [v1(), ResolveTarget::Blob(image.layer)] {
+        assert!(mirror.in_outage("a", &target).await.unwrap().stale);
+    }
     assert!(mirror.store.public_since(&repository).unwrap() <= then);
     date_records(&seed, image.manifest, then - day_ms);
     for target in [v1(), ResolveTarget::Blob(image.layer)] {

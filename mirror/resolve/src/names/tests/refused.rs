@@ -37,7 +37,10 @@ async fn a_refused_signature_leaves_the_image_public_on_all_nodes() {
             assert_eq!(node.tag("a", tag).await, ResolveReply::TargetRefused);
         }
         fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
-        assert_eq!(found(mirror.tag("a", "v1").await).digest, image.manifest);
+        assert_eq!(
+            mirror.in_outage("a", &v1()).await.unwrap().digest,
+            image.manifest
+        );
         for node in [&owner, &mirror, &newcomer] {
             found(
                 node.resolver

@@ -114,7 +114,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
     node.store
         .set_public(&repository_named("a"), hour_ago)
         .unwrap();
-    let before = fake.asked("");
+    let before = fake.asked("/v2/a/");
     for _ in 0..3 {
         for target in all_of(&image) {
             let answer = node
@@ -124,8 +124,14 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
             assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
     }
-    // One request for each target, and a `GET` for the blob that `HEAD` does not find.
-    assert_eq!(fake.asked("") - before, 4);
+    // One request for each target, and a `GET` for the blob that `HEAD` does not find. The refusal of a held name is repeated.
+    let seen = Vec::from_iter(
+        fake.server
+            .seen()
+            .into_iter()
+            .map(|it| (it.method, it.path)),
+    );
+    assert_eq!(fake.asked("/v2/a/") - before, 2 * 4, "{seen:?}");
 }
 
 #[tokio::test]
@@ -137,19 +143,20 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
     fake.remove("a");
     age(&holder, &image, 20);
     let node = keeping("me", &fake, 30 * DAY).await;
-    let holders = std::slice::from_ref(&holder.host);
-    let repository = repository_named("a");
+    node.set_owners(std::slice::from_ref(&holder.host)).await;
+    let (nodes, repository) = (&node.resolver.nodes, repository_named("a"));
+    for target in &all_of(&image)[1..] {
+        for (mode, is_given) in [(ResolveMode::Held, false), (ResolveMode::Removed, true)] {
+            let request = ResolveRequest::new(&repository, target, mode);
+            let answer = nodes.ask_node(&holder.host, &request, MINUTE).await;
+            assert_eq!(
+                matches!(answer, Some(LookupAnswer::Found(_))),
+                is_given,
+                "{mode:?}"
+            );
+        }
+    }
     for target in all_of(&image) {
-        let away =
-            node.resolver
-                .nodes
-                .newest(holders, &repository, &target, StalenessLimit::Stretched);
-        assert!(away.await.is_none());
-        let removed =
-            node.resolver
-                .nodes
-                .newest(holders, &repository, &target, StalenessLimit::Removed);
-        assert!(removed.await.is_some());
         let answer = node
             .resolver
             .look_up(&repository_named("a"), &target, Asker::Client, &budget())
@@ -158,12 +165,5 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
     }
     let since = |node: &ResolverTestNode| node.store.public_since(&repository_named("a")).unwrap();
     assert!(since(&node) <= since(&holder));
-    let tag = "v1".parse().unwrap();
-    let checked = |node: &ResolverTestNode| {
-        node.store
-            .tag(&repository_named("a"), &tag)
-            .unwrap()
-            .checked_ms
-    };
-    assert!(checked(&node) <= checked(&holder));
+    assert_eq!(node.vouched("a"), None);
 }

@@ -2,6 +2,7 @@
 
 use darner_mirror_store::TagRecord;
 use darner_mock::{InjectedFault, InjectionRule};
+use darner_proto::outage::claims::HeldDigest;
 
 use super::*;
 
@@ -73,7 +74,7 @@ async fn one_head_renews_a_tag_for_all_holders_and_a_second_one_after_it_has_mov
 }
 
 #[tokio::test]
-async fn a_renewal_reports_that_it_has_missed_the_seed_and_can_be_repeated_there() {
+async fn a_holder_leaves_a_failed_renewal_to_the_owner() {
     let fake = MockRegistry::start();
     let pulled = fake.image("a", 10).manifest;
     let seed = node("seed", Role::Seed, &fake, &[]).await;
@@ -81,19 +82,17 @@ async fn a_renewal_reports_that_it_has_missed_the_seed_and_can_be_repeated_there
     found(mirror.tag("a", "v1").await);
     pulled_long_ago(&seed, pulled);
     let (resolver, name) = (&mirror.resolver, pulled_long_ago(&mirror, pulled));
-    assert_eq!(resolver.first_seed(&name), Some(seed.host.clone()));
-    assert_eq!(seed.resolver.first_seed(&name), None);
-    // The seed asks first.
     fake.rule(InjectionRule::new("/manifests/v1", InjectedFault::Status(503)).times(2));
-    let outcome = resolver.renew(&name).await;
-    assert!(
-        matches!(outcome, RenewalOutcome::ExistsWithoutSeed(_)),
-        "{outcome:?}"
+    let before = fake.asked("/manifests/");
+    for _ in 0..2 {
+        assert_eq!(resolver.renew(&name).await, RenewalOutcome::Unanswered);
+    }
+    // The seed's `HEAD`, and the `GET` that replaces it.
+    assert_eq!(fake.asked("/manifests/"), before + 2);
+    assert_eq!(
+        (held_digest(&seed).await, held_digest(&mirror).await),
+        (None, None)
     );
-    assert_eq!(held_digest(&seed).await, None);
-    let outcome = resolver.repeat_at_seed(&name).await;
-    assert!(matches!(outcome, RenewalOutcome::Exists(_)), "{outcome:?}");
-    assert_eq!(held_digest(&seed).await, Some(pulled));
 }
 
 #[tokio::test]
@@ -146,12 +145,19 @@ async fn a_holders_claim_does_not_outrank_a_seeds_own_record() {
     let seed = node("seed", Role::Seed, &fake, &[]).await;
     found(seed.tag("a", "v1").await);
     pulled_long_ago(&seed, pulled);
-    let claim = darner_proto::peer::HeldDigest {
+    let claim = HeldDigest {
         digest: fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#),
         age_ms: 0,
     };
-    let request = ResolveRequest::new(&repository_named("a"), &v1(), ResolveMode::Renew(claim));
-    assert_eq!(found(seed.resolver.answer(request).await).digest, pulled);
+    let question = ClaimQuestion {
+        confirm: Some(claim),
+        ..question("a")
+    };
+    let (claims, _) = seed.resolver.answer_claims(&question).await;
+    assert_eq!(
+        Vec::from_iter(claims.iter().map(|it| it.record().map(|it| it.digest))),
+        [Some(pulled)]
+    );
 }
 
 #[tokio::test]

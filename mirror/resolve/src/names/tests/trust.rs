@@ -15,7 +15,7 @@ fn mislead(node: &ResolverTestNode, repository: &str, digest: Digest) {
 }
 
 #[tokio::test]
-async fn without_seeds_each_asks_what_a_tag_means_and_one_reads_the_manifest() {
+async fn without_seeds_each_mirror_resolves_a_tag_and_one_reads_the_manifest() {
     let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let mirror = |name| (name, Role::Mirror);
@@ -29,35 +29,60 @@ async fn without_seeds_each_asks_what_a_tag_means_and_one_reads_the_manifest() {
         let tag = found(node.tag("a", "v1").await);
         assert_eq!((tag.digest, tag.stale), (image.manifest, false));
     }
-    assert_eq!((fake.asked("HEAD "), fake.asked("GET ")), (4, 1));
+    // The owner confirms the digest that the others have told it.
+    owner.until_vouched("a", Some(image.manifest)).await;
+    assert!(
+        (5..=7).contains(&fake.asked("HEAD ")),
+        "{}",
+        fake.asked("HEAD ")
+    );
+    assert_eq!(fake.asked("GET "), 1);
 }
 
 #[tokio::test]
-async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
+async fn it_takes_two_mirrors_to_vouch_for_a_tag_and_one_to_withhold_it() {
     let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
-    let mirror = |name| (name, Role::Mirror);
-    let holder = ResolverTestNode::start_as(mirror("holder"), &fake, MINUTE, &[]).await;
-    found(holder.tag("a", "v1").await);
-    let node = ResolverTestNode::start_as(mirror("me"), &fake, MINUTE, &[]).await;
-    let holders = std::slice::from_ref(&holder.host);
-    let resolved = node
-        .resolver
-        .nodes
-        .newest(
-            holders,
-            &repository_named("a"),
-            &v1(),
-            StalenessLimit::Stretched,
-        )
-        .await;
-    assert!(resolved.unwrap().stale);
-    // This node passes it on as stale, too.
-    assert!(found(node.held("a", v1()).await).stale);
-    let head_count = fake.asked("HEAD ");
-    let tag = found(node.tag("a", "v1").await);
-    assert_eq!((tag.digest, tag.stale), (image.manifest, false));
-    assert_eq!(fake.asked("HEAD "), head_count + 1);
+    let start =
+        async |name| ResolverTestNode::start_as((name, Role::Mirror), &fake, MINUTE, &[]).await;
+    let (node, holders) = (
+        start("me").await,
+        [start("one").await, start("two").await, start("three").await],
+    );
+    for holder in &holders {
+        found(holder.tag("a", "v1").await);
+    }
+    mislead(&holders[2], "a", Digest::sha256(b"another image"));
+    let [one, two, wrong] = holders.each_ref().map(|it| it.host.clone());
+    for (asked, expected) in [
+        (vec![one.clone()], Err(TagGap::Unvouched)),
+        (vec![one.clone(), one.clone()], Err(TagGap::Unvouched)),
+        (vec![one.clone(), two.clone()], Ok(image.manifest)),
+        (vec![one, two, wrong], Err(TagGap::Superseded)),
+    ] {
+        assert_eq!(node.chosen("a", &asked).await.map(|it| it.digest), expected);
+    }
+}
+
+#[tokio::test]
+async fn both_owners_confirm_a_changed_digest_once() {
+    let fake = MockRegistry::start();
+    let start = async |name| {
+        ResolverTestNode::start_as((name, Role::Mirror), &fake, Duration::ZERO, &[]).await
+    };
+    let (node, owners) = (start("me").await, [start("one").await, start("two").await]);
+    let hosts = owners.each_ref().map(|it| it.host.clone());
+    for node in owners.iter().chain([&node]) {
+        node.set_owners(&hosts).await;
+    }
+    for (size, heads) in [(10, 3), (10, 4), (20, 7)] {
+        let pushed = fake.image("a", size).manifest;
+        found(node.tag("a", "v1").await);
+        for owner in &owners {
+            owner.until_vouched("a", Some(pushed)).await;
+        }
+        assert_eq!(fake.asked("HEAD /v2/a/manifests/v1"), heads);
+    }
 }
 
 #[tokio::test]
@@ -80,15 +105,10 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
     let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let one = ResolverTestNode::start("one", &fake, MINUTE, &[]).await;
-    let two = ResolverTestNode::start("two", &fake, MINUTE, std::slice::from_ref(&one.host)).await;
+    let two = ResolverTestNode::start("two", &fake, MINUTE, &[]).await;
     let seeds = vec![one.host.clone(), two.host.clone()];
     for seed in [&one, &two] {
-        seed.membership.send_modify(|members| {
-            *members = Arc::new(ClusterView {
-                seeds: seeds.clone(),
-                ..ClusterView::default()
-            });
-        });
+        seed.set_owners(&seeds).await;
     }
     let first = owners::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
     let (owner, next) = if first.id == one.host.id {
@@ -97,17 +117,15 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
         (two, one)
     };
     found(owner.tag("a", "v1").await);
-    let known = async {
-        while !matches!(next.held("a", v1()).await, ResolveReply::Found(_)) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(MINUTE, known).await.unwrap();
+    next.until_vouched("a", Some(image.manifest)).await;
     assert_eq!((fake.asked("HEAD "), fake.asked("GET ")), (1, 1));
     owner.shutdown.drain();
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let new = ResolverTestNode::start_as(("new", Role::Mirror), &fake, MINUTE, &seeds).await;
-    assert_eq!(found(new.tag("a", "v1").await).digest, image.manifest);
+    assert_eq!(
+        new.chosen("a", &[]).await.map(|it| it.digest),
+        Ok(image.manifest)
+    );
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
         LookupAnswer::Found(_) => true,
         LookupAnswer::Unavailable(failure) => {
             assert_eq!(failure.cause, FailureCause::RateLimited);
-            false
+            node.covered("a", target).await.is_some()
         }
         other => panic!("{other:?}"),
     }
@@ -120,12 +120,16 @@ async fn a_tag_whose_new_manifest_is_not_sent_is_never_reported_as_deleted() {
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
         seed.tag("a", "v1").await;
-        let reply = seed.held("a", v1()).await;
-        assert!(
-            matches!(reply, ResolveReply::Unavailable { withdrawal: Some(it), .. } if it.moved_to == Some(pushed)),
-            "{reply:?}"
+        let claims = seed.resolver.nodes.own_claims(&question("a"));
+        assert_eq!(
+            Vec::from_iter(claims.iter().map(|it| it.record().map(|it| it.digest))),
+            [Some(pushed)]
         );
     }
+    assert!(
+        seed.covered("a", &v1()).await.is_none(),
+        "the previous image must not stand in"
+    );
 }
 
 #[tokio::test]
@@ -205,17 +209,18 @@ async fn an_older_answer_of_another_node_is_not_taken() {
         }
         // This node never held the image.
         let node = node("me", Role::Seed, &fake, &[]).await;
-        let (holders, repository) = (std::slice::from_ref(&holder.host), repository_named("a"));
-        for target in [v1(), ResolveTarget::Blob(image.layer)] {
+        let (targets, repository) = (
+            [v1(), ResolveTarget::Blob(image.layer)],
+            repository_named("a"),
+        );
+        for target in &targets {
             node.resolver
-                .look_up(&repository, &target, Asker::Client, &budget())
+                .look_up(&repository, target, Asker::Client, &budget())
                 .await;
-            let limit = StalenessLimit::Stretched;
-            let answer = node
-                .resolver
-                .nodes
-                .newest(holders, &repository, &target, limit);
-            assert!(answer.await.is_none(), "{target:?}");
+        }
+        node.set_owners(std::slice::from_ref(&holder.host)).await;
+        for target in &targets {
+            assert!(node.covered("a", target).await.is_none(), "{target:?}");
         }
         assert_eq!(node.store.public_since(&repository), None);
     }
@@ -230,15 +235,7 @@ async fn the_next_seed_drops_its_fresh_copy() {
     let seeds = vec![one.host.clone(), two.host.clone()];
     for seed in [&one, &two] {
         found(seed.tag("a", "v1").await);
-        seed.membership.send_modify(|members| {
-            *members = Arc::new(ClusterView {
-                seeds: seeds.clone(),
-                ..ClusterView::default()
-            });
-        });
-        while seed.resolver.nodes.swarm.owners().len() < 2 {
-            tokio::task::yield_now().await;
-        }
+        seed.set_owners(&seeds).await;
     }
     let first = owners::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
     let (owner, next) = if first.id == one.host.id {
@@ -267,12 +264,7 @@ async fn the_next_seed_drops_its_fresh_copy() {
         ),
         "{refusal:?}"
     );
-    let dropped = async {
-        while matches!(next.held("a", v1()).await, ResolveReply::Found(_)) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(MINUTE, dropped).await.unwrap();
+    next.until_vouched("a", None).await;
 }
 
 #[tokio::test]
