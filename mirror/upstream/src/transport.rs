@@ -286,7 +286,7 @@ impl RegistryTransport {
     }
 
     /// A late request cannot tell a slow host from a dead connection, but a probe can. Returns the request's fault if the probe
-    /// gets no connection to the host.
+    /// gets no connection to the host. Without one to the registry, the probe never gets as far as the other hosts.
     async fn probe_if_late(
         &self,
         contact: &HostContact,
@@ -296,7 +296,13 @@ impl RegistryTransport {
         if !contact.has_answered_since(sent_at) {
             Box::pin(self.probed.upgrade()?.probe()).await;
         }
-        contact.fault_since(sent_at)
+        let registry = self
+            .failures
+            .hosts
+            .of(&self.origin.ping(), UpstreamRequestKind::Token);
+        contact
+            .fault_since(sent_at)
+            .or_else(|| registry.fault_since(sent_at))
     }
 
     /// Classifies a connection error. A registry that rejects the client certificate sends an alert after the handshake

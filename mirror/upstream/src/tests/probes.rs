@@ -315,6 +315,22 @@ async fn a_token_service_without_a_connection_fails_a_sign_in_and_no_slow_reques
 }
 
 #[tokio::test]
+async fn a_late_token_fails_when_the_probe_gets_no_connection_to_the_registry() {
+    let tokens = MockServer::start(|seen| late(100, with_tokens(seen)));
+    let realm = format!("{}/token", tokens.url());
+    let registry = MockServer::start(move |_| challenge(&realm));
+    let upstream = plain(&registry);
+    let stop = async {
+        while tokens.seen().is_empty() {
+            sleep(SECOND / 100).await;
+        }
+        registry.stop().await;
+    };
+    let (head, ()) = tokio::join!(timeout(2 * SLOW_REGISTRY, head(&upstream)), stop);
+    assert_eq!(head, Ok(Err(FailureCause::Unreachable)));
+}
+
+#[tokio::test]
 async fn slow_manifests_keep_their_slots() {
     let registry = MockServer::start(|_| late(7, manifest()));
     let upstream = plain(&registry);
