@@ -491,7 +491,7 @@ impl RunningCheck {
     async fn record_refusal(&self, kind: RefusalKind, method: CheckMethod) {
         let (nodes, records) = (&self.shared.nodes, self.records());
         let (repository, target) = (&self.repository, &self.target);
-        if kind == RefusalKind::NotFound && self.is_kept().await {
+        if kind == RefusalKind::NotFound && self.is_kept() {
             let key = (repository.clone(), target.clone(), method);
             self.shared.missing.insert(key, Instant::now()).await;
         }
@@ -505,12 +505,10 @@ impl RunningCheck {
 
     /// Whether the target may still be served after upstream has removed it. Then "not found" is cached, or every pull on
     /// every node would ask again. It is not cached for an unknown tag: a client may be waiting for its push.
-    async fn is_kept(&self) -> bool {
-        let held = self
-            .records()
-            .held(&self.repository, &self.target, StalenessLimit::Removed);
+    fn is_kept(&self) -> bool {
         !self.upstream.keep_removed().is_zero()
-            && (digest_of(&self.target).is_some() || held.await.is_some())
+            && (digest_of(&self.target).is_some()
+                || self.records().has_record(&self.repository, &self.target))
     }
 
     fn records(&self) -> &Records {

@@ -125,13 +125,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
         }
     }
     // One request for each target, and a `GET` for the blob that `HEAD` does not find. The refusal of a held name is repeated.
-    let seen = Vec::from_iter(
-        fake.server
-            .seen()
-            .into_iter()
-            .map(|it| (it.method, it.path)),
-    );
-    assert_eq!(fake.asked("/v2/a/") - before, 2 * 4, "{seen:?}");
+    assert_eq!(fake.asked("/v2/a/") - before, 2 * 4);
 }
 
 #[tokio::test]

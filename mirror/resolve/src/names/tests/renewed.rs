@@ -74,7 +74,7 @@ async fn one_head_renews_a_tag_for_all_holders_and_a_second_one_after_it_has_mov
 }
 
 #[tokio::test]
-async fn a_holder_leaves_a_failed_renewal_to_the_owner() {
+async fn a_mirror_renews_a_name_that_the_seed_cannot_confirm() {
     let fake = MockRegistry::start();
     let pulled = fake.image("a", 10).manifest;
     let seed = node("seed", Role::Seed, &fake, &[]).await;
@@ -83,15 +83,11 @@ async fn a_holder_leaves_a_failed_renewal_to_the_owner() {
     pulled_long_ago(&seed, pulled);
     let (resolver, name) = (&mirror.resolver, pulled_long_ago(&mirror, pulled));
     fake.rule(InjectionRule::new("/manifests/v1", InjectedFault::Status(503)).times(2));
-    let before = fake.asked("/manifests/");
-    for _ in 0..2 {
-        assert_eq!(resolver.renew(&name).await, RenewalOutcome::Unanswered);
-    }
-    // The seed's `HEAD`, and the `GET` that replaces it.
-    assert_eq!(fake.asked("/manifests/"), before + 2);
+    let outcome = resolver.renew(&name).await;
+    assert!(matches!(outcome, RenewalOutcome::Exists(_)), "{outcome:?}");
     assert_eq!(
         (held_digest(&seed).await, held_digest(&mirror).await),
-        (None, None)
+        (None, Some(pulled))
     );
 }
 
