@@ -102,6 +102,7 @@ const EPISODES: &[Episode] = &[
 
 /// Those that change what the cluster knows of a tag.
 const TAG_EPISODES: &[Episode] = &[
+    AgingDrawing::roll_out_private,
     AgingDrawing::move_tag,
     AgingDrawing::roll_out,
     AgingDrawing::roll_back,
@@ -158,6 +159,10 @@ pub(super) fn draw_short(seed: u64) -> History {
     }
     let node = drawing.any_node();
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    // While the registry works, a seed may correct the liar.
+    if drawing.model.lied_about.is_some() {
+        drawing.lie();
+    }
     drawing.check_new_node();
     drawing.add(AgingEvent::Check(node));
     drawing.into_history()
@@ -174,6 +179,10 @@ pub(super) fn crowded(access: Access) -> History {
         .for_each(|node| drawing.pull(*node, old.by_tag()));
     let new = drawing.push(old.tag, None);
     drawing.pull(nodes[0], new.by_tag());
+    // No node can confirm a private tag without credentials, and one node's word does not outweigh the others.
+    if access != Access::Public {
+        drawing.pull(nodes[1], new.by_tag());
+    }
     drawing.pass(RENEWED_WITHIN);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
     // A scheduler names other holders to each node.

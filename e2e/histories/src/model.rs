@@ -7,9 +7,10 @@
 //!
 //! 1. A registry that is slower than 25 seconds counts as failed.
 //! 2. If no mirror can reach a registry, the runtime's refusal there looks like an outage.
-//! 3. A private image needs `open_in_outage` on the node that pulls it and on one that holds it, and a registry that is down.
+//! 3. A private image needs `open_in_outage` on the node that pulls it and on one that holds it, and both must find the registry down.
 //!    Otherwise a credential keeps only the images that the registry has resolved for it in the last hour.
-//! 4. A tag that only one other mirror knows needs listing in `open_in_outage`.
+//! 4. A tag that only one other mirror knows needs listing in `open_in_outage`, and fails even then if this node or two others know an
+//!    earlier image.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
 //! 6. One node can withhold a tag, and in a cluster without seeds also a digest.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
@@ -114,8 +115,7 @@ impl ClusterModel {
             Some(OutageKind::Slow(delay) | OutageKind::SlowManifests(delay)) => {
                 (delay > SLOWEST_REGISTRY).then_some(OutageKind::StorageHangs)
             }
-            // Limit 2.
-            None if self.direct(pull).is_none() && !self.members().any(|it| self.has_route(it)) => {
+            None if self.direct(pull).is_none() && self.lacks_routes(pull) => {
                 Some(OutageKind::RefusesConnections)
             }
             other => other,
@@ -128,6 +128,16 @@ impl ClusterModel {
                 || !allowed.is_empty() && self.failure(repository).is_some_and(is_owed),
             allowed,
         }
+    }
+
+    /// Limits 2 and 3.
+    fn lacks_routes(&self, pull: DrawnPull) -> bool {
+        let pulled = self.pulled.get(&pull.name).into_iter().flatten();
+        let mut holders = pulled.flat_map(|it| &it.known_to);
+        let is_down_at_both_ends = pull.name.repository().access == Access::Listed
+            && !self.has_route(Member::Mirror(pull.node))
+            && holders.any(|it| !self.has_route(*it));
+        is_down_at_both_ends || !self.members().any(|it| self.has_route(it))
     }
 
     /// What the runtime would get without Darner.
@@ -187,7 +197,8 @@ impl ClusterModel {
 
     /// Whether the pull must succeed in spite of the failure.
     fn is_owed(&self, pull: DrawnPull, failure: OutageKind) -> bool {
-        let Some(last) = self.pulled.get(&pull.name).and_then(|it| it.last()) else {
+        let Some((last, earlier)) = self.pulled.get(&pull.name).and_then(|it| it.split_last())
+        else {
             return false;
         };
         let (image, repository) = (last.image, pull.name.repository());
@@ -206,12 +217,11 @@ impl ClusterModel {
         let is_held = last.known_to.iter().any(holds);
         // Limit 4.
         let is_trusted = |it: &Member| matches!(it, Member::Seed(_)) || it.is(pull.node);
-        let is_vouched = !is_public
-            || last
-                .known_to
-                .iter()
-                .any(|it| is_trusted(it) && self.tells(*it, pull))
-            || self.reachable_copies(last, pull) >= 2;
+        let vouches = |pulled: &PulledImage| {
+            let mut telling = pulled.known_to.iter().filter(|it| self.tells(**it, pull));
+            telling.any(is_trusted) || self.reachable_copies(pulled, pull) >= 2
+        };
+        let is_vouched = vouches(last) || !is_public && !earlier.iter().any(vouches);
         // Limit 6.
         let is_contested =
             self.lied_about == Some(repository.registry) && (is_tag || self.seeds.is_empty());
@@ -279,7 +289,18 @@ impl ClusterModel {
                 number,
                 keeps_store: false,
             } => self.lose(Member::Seed(number)),
-            AgingEvent::Lie(tag) => self.lied_about = Some(tag.repository.registry),
+            AgingEvent::Lie(tag) => {
+                self.lied_about = Some(tag.repository.registry);
+                // Another node may resolve the tag for the liar, at the real registry.
+                let pull = DrawnPull {
+                    node: self.nodes[0],
+                    name: DrawnName::Tag(tag),
+                    login: Login::Anonymous,
+                };
+                if let Some(image) = self.direct(pull) {
+                    self.record_image(pull.name, image, None);
+                }
+            }
             AgingEvent::Disturb(ref members, how) => {
                 self.disturbed.extend(members.iter().map(|it| (*it, how)));
             }
@@ -333,21 +354,25 @@ impl ClusterModel {
         };
         // The mirror may have got the registry's response even if the runtime has not.
         let has_resolved = outcome.resolved == Some(image);
-        for name in [pull.name, image.by_digest()] {
+        self.record_image(pull.name, image, has_resolved.then_some(node));
+        if self.lists(node, image.repository()) {
+            self.listed.insert(image);
+        }
+        if pull.login == Login::Member {
+            self.granted.insert((pull.node, image), self.time);
+        }
+    }
+
+    fn record_image(&mut self, name: DrawnName, image: DrawnImage, known_to: Option<Member>) {
+        for name in [name, image.by_digest()] {
             let all = self.pulled.entry(name).or_default();
             let mut last = all.pop_if(|it| it.image == image).unwrap_or(PulledImage {
                 image,
                 known_to: BTreeSet::new(),
                 copies: 0,
             });
-            last.known_to.extend(has_resolved.then_some(node));
+            last.known_to.extend(known_to);
             all.push(last);
-        }
-        if self.lists(node, image.repository()) {
-            self.listed.insert(image);
-        }
-        if pull.login == Login::Member {
-            self.granted.insert((pull.node, image), self.time);
         }
     }
 
