@@ -4,7 +4,8 @@
 //! the runtime to the registry. If that fails too, the runtime comes to the last entry, which reuses the first one's failure. A
 //! runtime also comes there after a 401 or 404, so otherwise the last entry asks the registry like the first.
 //!
-//! containerd before 2.3 waits for ever at a registry that hangs. After a hang, the first entry therefore serves the held tag.
+//! A runtime does not come back from every failure. containerd before 2.3 waits for ever at a registry that hangs, and every version
+//! takes a maintenance page with status 200 for the manifest. In those cases the first entry serves the held tag.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use darner_mirror_content::{Descriptor, RegistryFailure, ResolutionReason};
 use darner_mirror_frontend::respond::{Reply, insert};
 use darner_proto::digest::Digest;
 use darner_proto::name::{DOCKER_HUB, Reference, Repository, Tag};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{FailureCause, ResolveTarget};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -190,10 +191,13 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         content: &Descriptor,
     ) -> Option<Result<Reply, RegistryRefusal>> {
-        let failure = content
-            .failure
-            .clone()
-            .filter(|it| call.entry.is_first() && !it.is_hang())?;
+        let failure = content.failure.clone().filter(|it| {
+            call.entry.is_first()
+                && !matches!(
+                    it.cause(),
+                    FailureCause::TimedOut | FailureCause::InvalidResponse
+                )
+        })?;
         let (repository, RequestedObject::Manifest(Reference::Tag(tag))) =
             (&call.request.repository, &call.request.object)
         else {

@@ -85,8 +85,8 @@ impl RegistryFailure {
         }
     }
 
-    /// Whether the registry has accepted the connection, and has not responded. A runtime might wait there for ever.
-    pub fn is_hang(&self) -> bool {
+    /// Whether the registry has accepted the connection, and has not responded.
+    pub(crate) fn is_hang(&self) -> bool {
         self.lookup.cause == FailureCause::TimedOut
     }
 
