@@ -29,8 +29,8 @@ pub(super) fn check_requests(model: &ClusterModel, registries: &Registries) -> V
             // A refusal is repeated before it counts, and checked with a `GET`.
             Access::Public if has_withdrawal => 3 * HEADS_PER_NAME * names.len(),
             Access::Public => HEADS_PER_NAME * names.len(),
-            // A repository from before the install may have turned public.
-            Access::Listed | Access::Unlisted => HEADS_PER_NAME,
+            // A repository from before the install may have turned public. Mirrors ask too if the seeds are refused.
+            Access::Listed | Access::Unlisted => 2 * HEADS_PER_NAME,
         };
         let limit = limit + registries.probes(repository.registry);
         let paths = Vec::from_iter(
