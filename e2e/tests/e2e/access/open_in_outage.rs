@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
-use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::cluster::{TestCluster, join_with, seeds, settings_without_upstream};
 use darner_e2e::commands::operator::{self, run_darner};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
@@ -447,7 +447,7 @@ fn the_settings_work_when_they_are_first_set_while_the_registry_refuses() {
             scene,
             &["images", "--outage", "team/app:v1"],
             0,
-            "1 of 1 image would still pull\nyes      on linux/",
+            "1 of 1 image would still pull\nyes      on linux/amd64: company.test/team/app:v1\nwarning  only one node holds",
         )
         .await?;
         pull_without_login(&cluster.mirrors[1], &listed).await?;
@@ -586,6 +586,57 @@ async fn until_printed(scene: &Scene, arguments: &[&str], status: i32, text: &st
     wait::until_true(text, || check().is_ok())
         .await
         .or_else(|_| check())
+}
+
+#[test]
+fn the_forecast_agrees_with_the_pulls_of_a_new_node() {
+    for (seed_count, mirrors) in [(0, 1), (0, 3), (1, 1)] {
+        scene::run(&format!("forecast_{seed_count}_{mirrors}"), async |scene| {
+            let company = Company::start();
+            let images = ["public/app", "team/app", "bank/app"].map(|it| company.push(it, &[it]));
+            let settings = |name: &str, it: TestSettings| {
+                listing(name, it.upstream(HOST, &company.server.url()))
+            };
+            let shape = seeds(seed_count).mirrors(mirrors);
+            let mut cluster = TestCluster::builder(scene, shape)
+                .settings(settings)
+                .start()
+                .await?;
+            operator::set_up(scene, &cluster.manager)?;
+            let ([public, listed, unlisted], holder) = (&images, &cluster.mirrors[0]);
+            pull_without_login(holder, public).await?;
+            pull_as_member(holder, listed).await?;
+            pull_as_member(holder, unlisted).await?;
+
+            let is_vouched = seed_count + mirrors > 1;
+            let forecast = async |image: &TestImage, status, text: &str| {
+                let name = image.reference(HOST);
+                until_printed(scene, &["images", "--outage", &name], status, text).await
+            };
+            if is_vouched {
+                forecast(public, 0, "yes      on linux/amd64: ").await?;
+            } else {
+                forecast(public, 3, "only one mirror knows the tag").await?;
+            }
+            forecast(listed, 0, "yes      on linux/amd64: ").await?;
+            forecast(unlisted, 3, "private and not listed").await?;
+
+            company.fail(Some((503, "")));
+            let own = settings("new", settings_without_upstream(scene, "new")?);
+            let new = join_with(scene, &cluster.manager, own, "mirror", "new").await?;
+            pull_without_login(&new, listed).await?;
+            check_is_closed_at(&new, unlisted).await?;
+            if is_vouched {
+                pull_without_login(&new, public).await?;
+            } else {
+                let pulled = pull(TestClient::new(&new, HOST)?, public).await;
+                ensure!(pulled.is_err(), "one mirror has chosen the tag's image");
+                cluster.mirrors[0].stop().await?;
+                forecast(public, 3, "it depends on a node that is down").await?;
+            }
+            Ok(())
+        });
+    }
 }
 
 #[test]
