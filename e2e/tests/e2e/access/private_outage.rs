@@ -286,9 +286,9 @@ fn a_grant_expires_after_an_hour() {
                 "{minutes}: {authenticated:?}"
             );
         }
-        // The grant dates from minute six.
+        // The tag's grant dates from minute zero, and the blob's from minute six.
         upstream.off();
-        for minutes in [10, 12, 65] {
+        for minutes in [10, 12, 55] {
             let [alice, stranger] = clients_at(minutes)?;
             let what = || format!("{minutes} minutes");
             check_served(&alice, &image).await.with_context(what)?;
