@@ -172,11 +172,15 @@ impl ResolveCall<'_> {
                 && (facts.has_private_record
                     || resolver.may_be_held(self.repository, self.target).await);
         let judgement = self.judge(&refusal, is_held).await;
-        // Under `assume_down` the registry may work, and then means its refusal.
-        if let Some(checker) = self
-            .checker()
-            .filter(|_| judgement.is_ok() || self.service.is_assumed_down(&self.upstream))
-        {
+        // A registry that refuses this node's address still works, and so may one under `assume_down`. It means its refusal.
+        let is_meant = match &judgement {
+            Ok(_) => true,
+            Err(failure) => {
+                failure.cause() == FailureCause::RefusesNode
+                    || self.service.is_assumed_down(&self.upstream)
+            }
+        };
+        if let Some(checker) = self.checker().filter(|_| is_meant) {
             checker.revoke(
                 &request,
                 if sent.is_some() {
