@@ -26,8 +26,8 @@ pub(super) fn check_requests(model: &ClusterModel, registries: &Registries) -> V
         let mut requests = registries.requests_about(repository);
         requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
         let limit = match repository.access {
-            // A refusal is repeated before it counts, and checked with a `GET`.
-            Access::Public if has_withdrawal => 3 * HEADS_PER_NAME * names.len(),
+            // A refusal is repeated before it counts, and checked with a `GET`, by the seeds and then by two mirrors.
+            Access::Public if has_withdrawal => 5 * HEADS_PER_NAME * names.len(),
             Access::Public => HEADS_PER_NAME * names.len(),
             // A repository from before the install may have turned public. Mirrors ask too if the seeds are refused.
             Access::Listed | Access::Unlisted => 2 * HEADS_PER_NAME,
