@@ -17,7 +17,9 @@ use darner_e2e::network::tunnel::Tunnel;
 use darner_e2e::process;
 use darner_e2e::registry::nginx::Nginx;
 use darner_e2e::registry::strict::HOST;
-use darner_e2e::registry::upstream::{TestUpstream, TestUpstreamAuth};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
 use darner_mock::RegistryContent;
 
@@ -157,6 +159,29 @@ fn containerd_tries_the_server_of_an_adopted_file_with_its_ca() {
         routes
             .check_outages(async || pulled(&containerd, &reference, None).await)
             .await
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and nginx"]
+fn containerd_is_not_sent_to_a_maintenance_page() {
+    with_each_release("two_entries_page", async |scene, system, routes| {
+        let host = ContainerdHost::of(&system, scene, "node").await?;
+        routes.set_up(&host.root(), &["containerd"]).await?;
+        let containerd = host
+            .start_in(&routes.variables(routes.authority.file()))
+            .await?;
+        let reference = routes.old.reference(HOST);
+        let before = pulled(&containerd, &reference, None).await?;
+        for route in [&routes.of_mirror, &routes.of_runtime] {
+            route.rule(InjectionRule::new("/v2/", InjectedFault::Status(200)));
+        }
+        ensure!(pulled(&containerd, &reference, None).await? == before);
+        ensure!(
+            routes.of_runtime.request_log().count() == 0,
+            "containerd has asked the registry"
+        );
+        Ok(())
     });
 }
 
