@@ -142,7 +142,8 @@ impl OutageCover {
 }
 
 impl ContentService {
-    pub(crate) fn opens_in_outage(&self, repository: &Repository) -> bool {
+    /// Whether `open_in_outage` lists the repository.
+    pub fn opens_in_outage(&self, repository: &Repository) -> bool {
         self.0.private.is_some()
             && is_listed(&self.0.outage.0.entries.borrow().open_in_outage, repository)
             && !self.is_repository_blocked(repository)

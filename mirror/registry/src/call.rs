@@ -4,7 +4,6 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use darner_mirror_content::observer::ObservedRequest;
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_upstream::RequestBudget;
-use darner_proto::peer::FailureCause;
 use darner_proto::pulls::PullProblem;
 use tokio::time::Instant;
 
@@ -73,21 +72,6 @@ impl RegistryCall<'_> {
         };
         self.record_problem(PullProblem::Unavailable, &text);
         self.unavailable(&format!("{message}. {text}"))
-    }
-
-    /// The refusal in an outage. Its text does not show whether the node has private content of that name.
-    pub(crate) fn not_held(&self, cause: FailureCause, problem: Option<String>) -> RegistryRefusal {
-        let cause = match cause {
-            FailureCause::Pending => FailureCause::TimedOut,
-            cause => cause,
-        };
-        let repository = &self.request.repository;
-        self.unavailable_by(
-            &format!(
-                "{cause}, and no node can serve this image in its place. If the image is private or only one node has it, add {repository} to open_in_outage (on Kubernetes, in the ConfigMap darner-outage)"
-            ),
-            problem,
-        )
     }
 
     /// The same status as for content that cannot be served, so that clients fall back to another

@@ -162,7 +162,7 @@ impl RegistryFront {
 
     fn not_forwarded(&self, call: &RegistryCall<'_>, cause: FailureCause) -> RegistryRefusal {
         self.failed(RequestFailure::Forwarding);
-        call.not_held(cause, self.connect_problem(call, cause))
+        self.not_held(call, cause, self.connect_problem(call, cause))
     }
 
     pub(crate) async fn ask_upstream<T, F: Future<Output = Result<T, UpstreamError>>>(

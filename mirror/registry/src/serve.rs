@@ -299,7 +299,7 @@ impl RegistryFront {
                         if cause.outage() == Some(RegistryOutage::Down)
                             || cause == FailureCause::Pending =>
                     {
-                        call.not_held(cause, problem)
+                        self.not_held(call, cause, problem)
                     }
                     Some(cause) => {
                         call.unavailable(&format!("access to it cannot be checked now: {cause}"))
@@ -324,9 +324,37 @@ impl RegistryFront {
                         problem.as_ref().unwrap_or(&detail),
                     );
                 }
-                Err(call.not_held(cause, problem))
+                Err(self.not_held(call, cause, problem))
             }
         }
+    }
+
+    /// The refusal in an outage. Its text does not show whether the node has private content of that name.
+    pub(crate) fn not_held(
+        &self,
+        call: &RegistryCall<'_>,
+        cause: FailureCause,
+        problem: Option<String>,
+    ) -> RegistryRefusal {
+        let cause = match cause {
+            FailureCause::Pending => FailureCause::TimedOut,
+            cause => cause,
+        };
+        let repository = &call.request.repository;
+        let cover = if self.content.opens_in_outage(repository) {
+            format!(
+                "If the image is private and `darner images --outage` says yes, add {} to assume_down",
+                repository.registry
+            )
+        } else {
+            format!(
+                "If the image is private or only one node has it, add {repository} to open_in_outage"
+            )
+        };
+        call.unavailable_by(
+            &format!("{cause}, and no node can serve this image in its place. {cover} (on Kubernetes, in the ConfigMap darner-outage)"),
+            problem,
+        )
     }
 
     /// The failed connection that explains `cause`, if any. It becomes a problem of the node's health.
