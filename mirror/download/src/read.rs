@@ -14,7 +14,7 @@ use darner_mirror_exchange::download::{BlobServer, DownloadEvent, PlainReadOrder
 use darner_mirror_resolve::access::credentials::CredentialCache;
 use darner_mirror_store::Senders;
 use darner_mirror_upstream::{
-    BlobBody, ByteStream, SlotKind, UpstreamError, UpstreamErrorKind, Upstreams,
+    BlobBody, ByteStream, RegistryStatus, SlotKind, UpstreamError, UpstreamErrorKind, Upstreams,
 };
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
@@ -211,6 +211,8 @@ struct ReadOutage {
     pause: Duration,
     /// Whether the last attempt found the way to the registry cut.
     was_cut: bool,
+    /// The registry was failing before the read began, so the client has got its manifest in another way.
+    precedes_read: bool,
 }
 
 impl ReadOutage {
@@ -222,8 +224,9 @@ impl ReadOutage {
     /// Whether a failed connection shows that a way which worked is cut, and not that this node has none. If the registry has
     /// responded during the attempt, its storage or token service is out of reach, unless the way has only just come back.
     fn is_way_cut(&mut self, attempted_at: Instant, responded_at: Option<Instant>) -> bool {
-        let is_cut =
-            responded_at.is_some_and(|at| at < attempted_at && self.since < at + RECENT_RESPONSE);
+        let is_cut = !self.precedes_read
+            && responded_at
+                .is_some_and(|at| at < attempted_at && self.since < at + RECENT_RESPONSE);
         std::mem::replace(&mut self.was_cut, is_cut) || is_cut
     }
 }
@@ -234,6 +237,7 @@ impl Default for ReadOutage {
             since: Instant::now(),
             pause: Duration::ZERO,
             was_cut: false,
+            precedes_read: false,
         }
     }
 }
@@ -299,7 +303,12 @@ impl UpstreamRangeReader {
         retry_outages: bool,
     ) -> Result<(), ReadError> {
         let mut empty_resumes = 0;
-        let mut outage = ReadOutage::default();
+        let mut outage = ReadOutage {
+            precedes_read: self
+                .status(origin)
+                .is_some_and(|it| it.is_failing || it.is_cut_off()),
+            ..ReadOutage::default()
+        };
         while self.offset < self.end {
             let (before, attempted_at) = (self.offset, Instant::now());
             let broke = match self.one_connection(origin).await {
@@ -376,11 +385,12 @@ impl UpstreamRangeReader {
     }
 
     fn responded_at(&self, origin: &ContentOrigin) -> Option<Instant> {
-        self.context
-            .upstreams
-            .get(&origin.repository()?.registry)?
-            .status(None)
-            .responded_at
+        self.status(origin)?.responded_at
+    }
+
+    fn status(&self, origin: &ContentOrigin) -> Option<RegistryStatus> {
+        let upstream = self.context.upstreams.get(&origin.repository()?.registry)?;
+        Some(upstream.status(None))
     }
 
     /// Whether another node has just resolved a name of the repository. That node will wait out the silence when it gets the

@@ -47,17 +47,17 @@ pub fn judge(status: u16, sender: RefusedSender, verdict: RegistryHealth) -> Jud
     })
 }
 
-/// Probes as far as [`judge`] needs it. Clients ask for missing names all day, so only a name that `is_held` is worth a probe.
+/// Probes as far as [`judge`] needs it. Clients ask for missing names all day, so only a refusal that `is_in_doubt` gets a probe.
 pub async fn judge_refusal(
     upstream: &Upstream,
     refusal: &UpstreamRefusal,
     sender: RefusedSender,
-    is_held: bool,
+    is_in_doubt: bool,
 ) -> Judgement {
     let status = refusal.status.as_u16();
     let has_challenge = refusal.challenges.iter().any(|it| !it.is_empty());
     let verdict = match status {
-        _ if !is_held || serves_models(upstream.name()) => RegistryHealth::Healthy,
+        _ if !is_in_doubt || serves_models(upstream.name()) => RegistryHealth::Healthy,
         401 if !has_challenge
             || upstream.status(None).health == RegistryHealth::Down(DownCause::Assumed) =>
         {

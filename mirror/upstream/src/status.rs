@@ -14,6 +14,8 @@ pub struct RegistryStatus {
     is_cut_off: bool,
     /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
     pub responded_at: Option<Instant>,
+    /// The same without 404, which a gateway without a route also sends.
+    pub routed_at: Option<Instant>,
     /// When the registry last served or refused this node a manifest or a blob. Challenges and probes do not count.
     pub served_at: Option<Instant>,
     /// Whether the repository's last request has had no response for five seconds, or the registry's host is cut off.
@@ -61,6 +63,7 @@ impl Upstream {
             is_cut_off,
             served_at: served_at.max(refused_at),
             responded_at,
+            routed_at: transport.traffic.last(TrafficEvent::HostAnswered),
             is_silent: is_cut_off || failures.is_silent(&repository),
             limited_for: failures.limited_for(&repository),
             missing_host: hosts.missing(),

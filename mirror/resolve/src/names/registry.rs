@@ -44,6 +44,8 @@ use crate::served_from::ServedFrom;
 
 /// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
 const NOT_FOUND_TTL: Duration = Duration::from_secs(10);
+/// A 404 this soon after another response needs no probe, as for the signature of an image that has just been resolved.
+const ROUTED_FOR: Duration = Duration::from_secs(2);
 /// The maximum number of cached "not found" answers.
 const MAX_NOT_FOUND: u64 = 10_000;
 
@@ -244,9 +246,8 @@ impl RunningCheck {
                 nodes.records.refusal_kind(repository, &refusal, was_served)
             };
             let is_held = !is_repeat && nodes.is_held(repository, target, kind).await;
-            // A firewall may refuse only this node's address. Its withdrawal would outrank what other nodes are about to pull.
             let is_in_doubt =
-                is_held || !is_repeat && !demands_login && refusal.status == StatusCode::FORBIDDEN;
+                is_held || !is_repeat && !demands_login && self.may_be_of_gateway(&refusal);
             match judge_refusal(&self.upstream, &refusal, RefusedSender::Lookup, is_in_doubt).await
             {
                 Judgement::Failure(cause) => return Err(cause.into()),
@@ -257,6 +258,29 @@ impl RunningCheck {
                     return Err(LookupAnswer::Refused(LookupRefusal { kind, response }));
                 }
             }
+        }
+    }
+
+    /// Whether a firewall, or a gateway without a route, may have sent the refusal. Its withdrawal would outrank the records of
+    /// nodes that are down at the moment.
+    fn may_be_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
+        let (repository, target) = (&self.repository, &self.target);
+        let is_routed = self
+            .upstream
+            .status(None)
+            .routed_at
+            .is_some_and(|at| at.elapsed() < ROUTED_FOR);
+        match refusal.status {
+            StatusCode::NOT_FOUND => {
+                !is_routed
+                    && matches!(target, ResolveTarget::Manifest(_))
+                    && self
+                        .records()
+                        .store
+                        .withdrawn_at(repository, Some(target))
+                        .is_none()
+            }
+            status => status == StatusCode::FORBIDDEN,
         }
     }
 
