@@ -123,7 +123,16 @@ async fn a_stopping_mirror_serves_only_the_parts_of_begun_layers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_whole_path_elements_choose_a_front_end() {
-    let front = RegistryFront::start(&MockRegistry::start()).await;
+    // The hub is at a closed port, so that the test never asks the real one.
+    let hub = UpstreamSettings::new(
+        darner_proto::hub::REGISTRY.parse().unwrap(),
+        "http://127.0.0.1:1",
+        16,
+    );
+    let front = RegistryFront::with(&MockRegistry::start(), |settings| {
+        settings.upstreams.push(hub)
+    })
+    .await;
     for path in [
         "/file",
         "/file/",
