@@ -105,7 +105,9 @@ impl ResolveCall<'_> {
                 ..blob
             });
         }
-        self.expect_private_pull().await;
+        if self.has_followed_challenge() {
+            self.expect_private_pull().await;
+        }
         let manifest = timeout_at(
             self.deadline_after_response(),
             checker.private_manifest(&self.upstream, granted),
@@ -129,7 +131,7 @@ impl ResolveCall<'_> {
 
     /// containerd goes on without credentials after it has resolved a private name.
     async fn expect_private_pull(&self) {
-        if self.caller.is_head && self.has_followed_challenge() {
+        if self.caller.is_head {
             self.service
                 .0
                 .private_heads

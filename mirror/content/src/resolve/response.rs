@@ -166,10 +166,11 @@ impl ResolveCall<'_> {
         let is_challenge =
             facts.view == ClientView::BeforeChallenge && refusal.status == StatusCode::UNAUTHORIZED;
         // Clients ask for missing digests, and the probe's delay must not show which of them this node knows.
+        // No verdict lets an earlier grant outlast a 403.
         let is_held = self.is_listed()
             || refusal.is_not_found() && !self.is_tag()
             || !is_challenge
-                && (facts.has_private_record
+                && (facts.has_private_record && refusal.status != StatusCode::FORBIDDEN
                     || resolver.may_be_held(self.repository, self.target).await);
         let judgement = self.judge(&refusal, is_held).await;
         // A registry that refuses this node's address still works, and so may one under `assume_down`. It means its refusal.
