@@ -53,9 +53,9 @@ pub(crate) fn names(text: &str, mirror: &str) -> Result<bool, EditError> {
     Ok(hosts.is_some_and(|hosts| hosts.keys().any(|url| plain_address(url) == mirror)))
 }
 
-/// Adds the tables, unless the text names the mirror. containerd tries hosts in their order.
+/// Adds the tables, if any, unless the text names the mirror. containerd tries hosts in their order.
 pub(crate) fn adopt(text: &str, mirror: &str, added: &AddedTables) -> Result<String, EditError> {
-    if names(text, mirror)? {
+    if names(text, mirror)? || *added == AddedTables::default() {
         return Ok(text.to_owned());
     }
     let mut expected = parse(text)?;
