@@ -29,7 +29,8 @@ async fn a_missing_tag_is_coalesced_and_is_there_when_it_is_pushed() {
         "{}",
         fake.asked("HEAD ")
     );
-    assert_eq!(fake.asked("GET "), 0);
+    // Each node probes `/v2/` once, since a gateway may have sent the 404.
+    assert_eq!((fake.asked("GET /v2/a/"), fake.asked("GET ")), (0, 2));
     let image = fake.image("a", 10);
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);
 }
