@@ -90,10 +90,14 @@ impl EndpointTraffic {
         class: RequestClass,
         is_of_registry: bool,
         status: StatusCode,
+        sent_at: Instant,
     ) {
-        self.recent
-            .lock()
-            .record_response(class, is_of_registry, status, Instant::now());
+        self.recent.lock().record_response(
+            class,
+            is_of_registry,
+            status,
+            (sent_at, Instant::now()),
+        );
     }
 
     pub(crate) fn last(&self, event: TrafficEvent) -> Option<Instant> {

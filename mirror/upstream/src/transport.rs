@@ -225,7 +225,7 @@ impl RegistryTransport {
         if let Some(class) = request_class {
             let is_of_registry = self.origin.owns(response.url());
             self.traffic
-                .record_response(class, is_of_registry, response.status());
+                .record_response(class, is_of_registry, response.status(), sent_at);
         }
         if response.status() != StatusCode::NOT_FOUND || !self.failures.is_unrouted() {
             self.counts

@@ -8,11 +8,13 @@
 //! | `/v2/` | the registry's host serves or refuses any request |
 //! | a token | tokens, manifests or blobs are served |
 //! | a manifest | manifests or blobs are served |
+//! | `/v2/` or a token, with silence | responses come later than a probe waits, but within 25 seconds |
 //! | any step, with a server error | requests of one [class](RequestClass) partly pass and partly get 503, as at a full limit |
 
 use std::collections::HashMap;
 use std::time::Duration;
 
+use darner_proto::timeouts::{HELD_NAME, SLOW_REGISTRY};
 use http::StatusCode;
 use tokio::time::Instant;
 
@@ -34,6 +36,8 @@ pub(crate) enum TrafficEvent {
     /// The registry's host has served or refused a request, but not with 404.
     HostAnswered,
     HostSent404,
+    /// A request was served or refused later than a probe waits, and still in time for a client.
+    AnsweredLate,
     TokenServed,
     /// The final response for a manifest or a blob, after all redirects.
     ContentServed,
@@ -71,7 +75,7 @@ impl RecentTraffic {
         class: RequestClass,
         is_of_registry: bool,
         status: StatusCode,
-        now: Instant,
+        (sent_at, now): (Instant, Instant),
     ) {
         match status.as_u16() {
             503 => return self.record(TrafficEvent::Got503(class), now),
@@ -81,6 +85,9 @@ impl RecentTraffic {
             _ => {}
         }
         self.record(TrafficEvent::Passed(class), now);
+        if (SLOW_REGISTRY..HELD_NAME).contains(&(now - sent_at)) {
+            self.record(TrafficEvent::AnsweredLate, now);
+        }
     }
 
     /// Until when the failure proves nothing; `None` if it stands.
@@ -102,7 +109,11 @@ impl RecentTraffic {
                 times.extend([Token, WithoutCredential, WithCredential].map(mixed_at));
             }
         }
-        let until = times.into_iter().max()?? + COUNTS_FOR;
+        let late_at = self
+            .last(AnsweredLate)
+            .filter(|_| failure.cause == DownCause::Silence);
+        let until = times.into_iter().max()?.map(|at| at + COUNTS_FOR);
+        let until = until.max(late_at.map(|at| at + HELD_NAME))?;
         (now < until).then_some(until)
     }
 }
@@ -133,12 +144,31 @@ mod tests {
                 "bare" => (RequestClass::WithoutCredential, TrafficEvent::ContentServed),
                 _ => (RequestClass::WithCredential, TrafficEvent::ContentServed),
             };
-            traffic.record_response(class_of_word, class != "auth", status, now);
+            traffic.record_response(class_of_word, class != "auth", status, (now, now));
             if status.is_success() {
                 traffic.record(served, now);
             }
         }
         traffic
+    }
+
+    #[test]
+    fn a_registry_that_responds_within_25_seconds_is_not_silent() {
+        let sent_at = Instant::now();
+        for (seconds, is_contradicted) in [(1, false), (7, true), (24, true), (30, false)] {
+            let (mut traffic, at) = (
+                RecentTraffic::default(),
+                sent_at + Duration::from_secs(seconds),
+            );
+            traffic.record_response(
+                RequestClass::WithoutCredential,
+                true,
+                StatusCode::UNAUTHORIZED,
+                (sent_at, at),
+            );
+            let until = traffic.contradicts(failure(Silence, true), at + 2 * SLOW_REGISTRY);
+            assert_eq!(until.is_some(), is_contradicted, "{seconds} s");
+        }
     }
 
     #[test]
