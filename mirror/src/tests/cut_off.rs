@@ -12,7 +12,7 @@ impl RegistryFront {
         parts.find_map(|(part, why)| (part == "upstreams").then_some(why))
     }
 
-    /// The counters of all requests that the mirror has tried to send.
+    /// The counters of all requests that the mirror has tried to send. The one probe of `/v2/` is left out, since it ends at a time of its own.
     fn attempts(&self) -> Vec<String> {
         let mut text = String::new();
         self.metrics
@@ -20,7 +20,8 @@ impl RegistryFront {
             .unwrap();
         let lines = text
             .lines()
-            .filter(|line| line.starts_with("darner_upstream_requests_total"));
+            .filter(|line| line.starts_with("darner_upstream_requests_total"))
+            .filter(|line| !line.ends_with(r#"kind="token",status="none"} 1"#));
         lines.map(str::to_owned).collect()
     }
 }
