@@ -30,6 +30,7 @@ pub(crate) mod history_file;
 mod reads;
 
 use history::{ChartSpan, History, Point};
+pub use reads::REPORT_LAG_MS;
 use reads::RegistryReads;
 
 /// Interval between checks for nodes that have left, and between points of the history.
@@ -699,7 +700,7 @@ mod tests {
             let mut figures = reported_figures(0, 0, None);
             let upstream = &mut figures.upstreams[0];
             (upstream.requests, upstream.failed_requests) = (3 * reads, 3 * reads);
-            upstream.errors = reads;
+            (upstream.errors, upstream.errors_in_a_row) = (reads, reads);
             board.report(key("a"), figures);
             board.step(0, |_| true);
         }
@@ -744,24 +745,25 @@ mod tests {
         let mut board = CounterBoard::default();
         let registry = "docker.io".parse().unwrap();
         let mut at = 0;
-        let mut report = |board: &mut CounterBoard, bytes, requests, errors| {
-            let mut figures = reported_figures(0, bytes, None);
+        let mut report = |board: &mut CounterBoard, successes, errors, errors_in_a_row| {
+            let mut figures = reported_figures(0, 0, None);
             let upstream = &mut figures.upstreams[0];
-            (upstream.requests, upstream.errors) = (requests, errors);
+            (
+                upstream.successes,
+                upstream.errors,
+                upstream.errors_in_a_row,
+            ) = (successes, errors, errors_in_a_row);
             board.report(key("a"), figures);
             at += 5000;
             board.step(at, |_| true);
             board.failed_reads(&registry)
         };
-        assert_eq!(report(&mut board, 10, 5, 5), None, "that was before");
-        assert_eq!(report(&mut board, 10, 7, 6), None, "an image is missing");
-        assert_eq!(report(&mut board, 10, 8, 7), None, "one may be chance");
-        let failed = report(&mut board, 10, 9, 8).unwrap();
-        assert_eq!((failed.count, failed.since_ms), (2, 15_000));
-        assert_eq!(report(&mut board, 10, 10, 8), None, "a request succeeded");
-        assert!(report(&mut board, 10, 12, 10).is_some());
-        assert_eq!(report(&mut board, 20, 13, 11), None, "bytes came");
-        assert!(report(&mut board, 20, 16, 14).is_some());
+        assert_eq!(report(&mut board, 1, 5, 0), None, "that was before");
+        assert_eq!(report(&mut board, 1, 6, 1), None, "one may be chance");
+        let failed = report(&mut board, 1, 7, 2).unwrap();
+        assert_eq!((failed.count, failed.since_ms), (2, 10_000));
+        assert_eq!(report(&mut board, 2, 7, 0), None, "a request succeeded");
+        assert!(report(&mut board, 2, 9, 2).is_some());
         board.step(10 * FAILED_READS_EXPIRE_MS.cast_signed(), |_| true);
         assert_eq!(board.failed_reads(&registry), None);
     }

@@ -78,8 +78,8 @@ pub struct UpstreamFigures {
     pub errors: u64,
     /// Those of the errors since the last success that have not expired.
     pub errors_in_a_row: u64,
-    /// Responses that show that the registry works; `None` from nodes up to 0.2.0.
-    pub successes: Option<u64>,
+    /// Responses that show that the registry works.
+    pub successes: u64,
     /// The registry's rate limit, if it sends one.
     pub limit: Option<u64>,
     /// Requests left of that limit.
@@ -112,7 +112,7 @@ impl UpstreamFigures {
             bytes: 0,
             errors: 0,
             errors_in_a_row: 0,
-            successes: None,
+            successes: 0,
             limit: None,
             remaining: None,
             quiet_until: 0,
@@ -153,7 +153,7 @@ impl From<&Figures> for wire::Figures {
                 resets_at: upstream.resets_at,
                 window_seconds: upstream.window_seconds,
                 failed_requests: upstream.failed_requests,
-                successes: upstream.successes,
+                successes: Some(upstream.successes),
                 errors_in_a_row: upstream.errors_in_a_row,
                 last_error: upstream.last_error.as_ref().map(|error| wire::FailedRead {
                     message: truncated(&error.message, MAX_MESSAGE),
@@ -242,7 +242,7 @@ impl TryFrom<wire::Figures> for Figures {
                 resets_at: upstream.resets_at.map(|at| at.min(MAX_TIME)),
                 window_seconds: upstream.window_seconds,
                 failed_requests: upstream.failed_requests,
-                successes: upstream.successes,
+                successes: upstream.successes.unwrap_or(0),
                 errors_in_a_row: upstream.errors_in_a_row,
                 last_error: upstream.last_error.map(|error| FailedRead {
                     // The command line prints it to a terminal.
@@ -306,7 +306,7 @@ mod tests {
                 bytes: 12,
                 errors: 13,
                 errors_in_a_row: 2,
-                successes: Some(0),
+                successes: 1,
                 limit: Some(100),
                 remaining: None,
                 quiet_until: 14,

@@ -1,7 +1,7 @@
 //! Joins what nodes report about their reads from one registry. Pure.
 //!
 //! Reports of different nodes come in no useful order, so they are judged together at each step. The registry works if it works
-//! for any node: a mirror may have no way to it by design.
+//! for any node: a mirror may have no route to it by design. Such a mirror's report may also come some steps after the seed's.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,12 @@ use darner_proto::id::HostId;
 
 use super::{grow, more};
 
+/// The longest time from a read until it is counted here.
+pub const REPORT_LAG_MS: u64 = 15_000;
+
 #[derive(Debug, Default)]
 pub(super) struct RegistryReads {
+    succeeded_ms: Option<u64>,
     since_step: BTreeMap<HostId, NodeReads>,
     pub(super) failed: FailedReads,
 }
@@ -21,6 +25,8 @@ pub(super) struct RegistryReads {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct NodeReads {
     has_succeeded: bool,
+    /// Also before this span.
+    has_ever_succeeded: bool,
     /// After the last success.
     failures: u64,
 }
@@ -28,20 +34,10 @@ struct NodeReads {
 impl NodeReads {
     fn between(before: Option<&UpstreamFigures>, now: &UpstreamFigures) -> Self {
         let increment = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(now));
-        let errors = increment(|it| it.errors);
-        if now.successes.is_some() {
-            return Self {
-                has_succeeded: increment(|it| it.successes.unwrap_or(0)) > 0,
-                failures: errors.min(now.errors_in_a_row),
-            };
-        }
-        // Nodes up to 0.2.0 count no successes. An image that is missing gets more responses than the one read that fails.
-        let responses =
-            increment(|it| it.requests).saturating_sub(increment(|it| it.failed_requests));
-        let has_succeeded = increment(|it| it.bytes) > 0 || responses > errors;
         Self {
-            has_succeeded,
-            failures: if has_succeeded { 0 } else { errors },
+            has_succeeded: increment(|it| it.successes) > 0,
+            has_ever_succeeded: now.successes > 0,
+            failures: increment(|it| it.errors).min(now.errors_in_a_row),
         }
     }
 }
@@ -59,14 +55,20 @@ impl RegistryReads {
             self.since_step.insert(node.clone(), new);
         } else if new.failures > 0 {
             let reads = self.since_step.entry(node.clone()).or_default();
+            reads.has_ever_succeeded = new.has_ever_succeeded;
             grow(&mut reads.failures, new.failures);
         }
     }
 
     pub(super) fn step(&mut self, now_ms: u64) {
-        let nodes = std::mem::take(&mut self.since_step);
+        let mut nodes = std::mem::take(&mut self.since_step);
         if nodes.values().any(|it| it.has_succeeded) {
-            self.failed = FailedReads::default();
+            (self.failed, self.succeeded_ms) = (FailedReads::default(), Some(now_ms));
+        } else if self
+            .succeeded_ms
+            .is_some_and(|at| now_ms < at + REPORT_LAG_MS)
+        {
+            nodes.retain(|_, it| it.has_ever_succeeded);
         }
         let works = |it: &NodeReads| it.has_succeeded && it.failures < MIN_FAILED_READS;
         if !nodes.values().any(works) {
@@ -86,7 +88,7 @@ mod tests {
         let (mut reads, mut last) = (RegistryReads::default(), BTreeMap::new());
         for &(node, [successes, errors, errors_in_a_row]) in reports {
             let figures = UpstreamFigures {
-                successes: Some(successes),
+                successes,
                 errors,
                 errors_in_a_row,
                 // The token service answers.
@@ -98,6 +100,25 @@ mod tests {
         }
         reads.step(0);
         reads.failed.is_failing()
+    }
+
+    #[test]
+    fn a_mirror_without_a_route_may_report_after_the_seed() {
+        let figures = |successes, errors| UpstreamFigures {
+            successes,
+            errors,
+            errors_in_a_row: errors,
+            ..UpstreamFigures::new("r.test".parse().unwrap())
+        };
+        let (mut reads, mirror) = (RegistryReads::default(), "mirror".parse().unwrap());
+        reads.report(&"seed".parse().unwrap(), None, &figures(1, 0));
+        reads.step(1000);
+        reads.report(&mirror, None, &figures(0, 4));
+        reads.step(6000);
+        assert!(!reads.failed.is_failing());
+        reads.report(&mirror, Some(&figures(0, 4)), &figures(0, 8));
+        reads.step(1000 + REPORT_LAG_MS);
+        assert!(reads.failed.is_failing());
     }
 
     #[test]

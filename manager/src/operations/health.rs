@@ -14,6 +14,7 @@ use darner_service::clock::now_ms;
 use super::Api;
 use super::concealed::HIDDEN;
 use crate::figures::CounterBoard;
+use crate::figures::REPORT_LAG_MS;
 use crate::images::Visibility;
 use crate::jobs::MAX_RUNNING;
 use crate::kubernetes::mirror_pods::PendingMirror;
@@ -26,8 +27,6 @@ pub(crate) mod metrics;
 const MAX_SHORTCOMINGS: usize = 20;
 /// How many members with the same problem are named.
 const MAX_NAMED: usize = 5;
-/// The longest time from a failed read until it is counted here.
-const REPORT_LAG_MS: u64 = 15_000;
 /// The parts of a node that are degraded in an outage.
 const OUTAGE_PARTS: [&str; 3] = ["registry", "upstreams", "assume_down"];
 

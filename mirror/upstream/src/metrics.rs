@@ -220,7 +220,7 @@ impl UpstreamMetrics {
             let successes = self.successes.get(&RegistryLabel {
                 registry: registry.clone(),
             });
-            upstream.successes = Some(successes.map_or(0, |counter| counter.get()));
+            upstream.successes = successes.map_or(0, |counter| counter.get());
             upstream.errors_in_a_row = report.failed.at(now_ms()).count;
             if report.quota_expires.is_some_and(|expires| expires <= now) {
                 (upstream.remaining, upstream.resets_at) = (None, None);

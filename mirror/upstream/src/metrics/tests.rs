@@ -20,7 +20,7 @@ fn figures_sum_up_the_series_of_a_registry() {
         requests: 3,
         failed_requests: 2,
         bytes: 9,
-        successes: Some(0),
+        successes: 0,
         ..UpstreamFigures::new("r.test".parse().unwrap())
     };
     assert_eq!(figures(), expected);
