@@ -17,22 +17,19 @@ use axum::http::{HeaderValue, Response, StatusCode, header};
 use darner_mirror_content::{Descriptor, RegistryFailure, ResolutionReason};
 use darner_mirror_frontend::respond::{Reply, insert};
 use darner_proto::digest::Digest;
-use darner_proto::name::{DOCKER_HUB, Reference, Repository, Tag};
+use darner_proto::name::{DOCKER_HUB, Reference};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::RegistryFront;
 use crate::call::RegistryCall;
+use crate::moved_tags::{MAX_TRIES, OWN_TRY, OwnTry};
 use crate::refusal::{OciErrorCode, RegistryRefusal};
 use crate::request::RequestedObject;
 
-/// The runtime's own try takes 30 seconds at most, unless its settings have further hosts.
-const OWN_TRY: Duration = Duration::from_secs(60);
 /// A runtime repeats a request, or goes on to the next entry, within this time.
 const NEXT_REQUEST: Duration = Duration::from_secs(2);
-/// Further failures are not reused.
-const MAX_FAILURES: usize = 4096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MirrorEntry {
@@ -67,15 +64,7 @@ pub(crate) struct FirstTries(Mutex<HashMap<Digest, (Instant, FailedTry)>>);
 #[derive(Debug, Clone)]
 enum FailedTry {
     Refused(RegistryRefusal),
-    SentToRegistry(SentTag),
-}
-
-#[derive(Debug, Clone)]
-struct SentTag {
-    repository: Repository,
-    tag: Tag,
-    is_private: bool,
-    failure: RegistryFailure,
+    SentToRegistry(RegistryFailure),
 }
 
 impl FirstTries {
@@ -85,7 +74,7 @@ impl FirstTries {
             FailedTry::Refused(_) => at.elapsed() < NEXT_REQUEST,
             FailedTry::SentToRegistry(_) => at.elapsed() < OWN_TRY,
         });
-        if tries.len() < MAX_FAILURES {
+        if tries.len() < MAX_TRIES {
             tries
                 .entry(key_of(call))
                 .or_insert((Instant::now(), failed));
@@ -137,7 +126,11 @@ impl RegistryFront {
                 ));
             }
             RequestedObject::Manifest(Reference::Digest(digest)) if !call.is_head() => {
-                self.notice_moved_tags(repository, *digest)
+                let is_unknown = || !self.content.knows_manifest(repository, *digest);
+                for moved in self.own_tries.take_moved(repository, is_unknown) {
+                    self.content
+                        .record_moved_tag(repository, &moved.tag, moved.is_private);
+                }
             }
             _ => {}
         }
@@ -152,15 +145,19 @@ impl RegistryFront {
         } else {
             Box::pin(self.serve_content(call)).await
         };
-        if let Err(
-            refusal @ RegistryRefusal {
-                is_outage: true, ..
-            },
-        ) = &reply
-            && call.entry.is_first()
+        if let Err(refusal) = &reply
+            && refusal.is_outage
         {
-            self.first_tries
-                .insert(call, FailedTry::Refused(refusal.clone()));
+            if call.entry.is_first() {
+                self.first_tries
+                    .insert(call, FailedTry::Refused(refusal.clone()));
+            }
+            // Holders show no listed image while the registry answers their probes, so they may have one although nothing was found.
+            if call.headers.contains_key(header::AUTHORIZATION)
+                && self.content.opens_in_outage(repository)
+            {
+                self.follow_own_try(call, true);
+            }
         }
         reply
     }
@@ -168,12 +165,12 @@ impl RegistryFront {
     /// The failure after which the runtime was sent to the registry with this request, unless the registry has answered this node
     /// since. The first entry reuses it too, since containerd repeats its request there after the registry's 401 or 429.
     pub(crate) fn take_first_failure(&self, call: &RegistryCall<'_>) -> Option<RegistryFailure> {
-        let (at, FailedTry::SentToRegistry(sent)) = self.first_tries.get(call)? else {
+        let (at, FailedTry::SentToRegistry(failure)) = self.first_tries.get(call)? else {
             return None;
         };
         let served_at = self
             .upstreams
-            .get(&sent.repository.registry)?
+            .get(&call.request.repository.registry)?
             .status(None)
             .served_at;
         let is_first = call.entry.is_first();
@@ -182,7 +179,7 @@ impl RegistryFront {
         if !(is_first && stands) {
             self.first_tries.remove(call);
         }
-        stands.then_some(sent.failure)
+        stands.then_some(failure)
     }
 
     /// The reply in place of `content`, if that is a held tag and the runtime is to try the registry first.
@@ -191,16 +188,23 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         content: &Descriptor,
     ) -> Option<Result<Reply, RegistryRefusal>> {
-        let failure = content.failure.clone().filter(|it| {
-            call.entry.is_first()
-                && !matches!(
-                    it.cause(),
-                    FailureCause::TimedOut | FailureCause::InvalidResponse
-                )
-        })?;
         let (repository, RequestedObject::Manifest(Reference::Tag(tag))) =
             (&call.request.repository, &call.request.object)
         else {
+            return None;
+        };
+        let comes_back = |it: &RegistryFailure| {
+            !matches!(
+                it.cause(),
+                FailureCause::TimedOut | FailureCause::InvalidResponse
+            )
+        };
+        let Some(failure) = content
+            .failure
+            .clone()
+            .filter(|it| call.entry.is_first() && comes_back(it))
+        else {
+            self.own_tries.end(|| key_of(call));
             return None;
         };
         call.pull
@@ -209,14 +213,9 @@ impl RegistryFront {
             "{}, so the runtime tries the registry itself",
             failure.cause()
         );
-        let sent = SentTag {
-            repository: repository.clone(),
-            tag: tag.clone(),
-            is_private: content.is_private(),
-            failure,
-        };
+        self.follow_own_try(call, content.is_private());
         self.first_tries
-            .insert(call, FailedTry::SentToRegistry(sent));
+            .insert(call, FailedTry::SentToRegistry(failure));
         if call.entry == MirrorEntry::First {
             return Some(Err(RegistryRefusal::unavailable(
                 OciErrorCode::ManifestUnknown,
@@ -234,24 +233,16 @@ impl RegistryFront {
         Some(Ok(response.into()))
     }
 
-    /// A runtime that was sent to the registry for a tag comes back for the digest that it has got there.
-    fn notice_moved_tags(&self, repository: &Repository, digest: Digest) {
-        self.first_tries
-            .0
-            .lock()
-            .retain(|_, (at, failed)| match failed {
-                FailedTry::SentToRegistry(sent)
-                    if sent.repository == *repository && at.elapsed() < OWN_TRY =>
-                {
-                    let has_moved = !self.content.knows_manifest(repository, digest);
-                    if has_moved {
-                        self.content
-                            .record_moved_tag(repository, &sent.tag, sent.is_private);
-                    }
-                    !has_moved
-                }
-                _ => true,
-            });
+    fn follow_own_try(&self, call: &RegistryCall<'_>, is_private: bool) {
+        if let RequestedObject::Manifest(Reference::Tag(tag)) = &call.request.object {
+            let own_try = OwnTry {
+                repository: call.request.repository.clone(),
+                tag: tag.clone(),
+                is_private,
+                began_at: Instant::now(),
+            };
+            self.own_tries.begin(key_of(call), own_try);
+        }
     }
 }
 

@@ -18,6 +18,7 @@ mod identify;
 mod link;
 mod lists;
 mod logins;
+mod moved_tags;
 mod no_content;
 mod pods;
 mod recording;
@@ -70,6 +71,7 @@ pub struct RegistryFront {
     is_confidential: bool,
     logins: Logins,
     first_tries: entries::FirstTries,
+    own_tries: moved_tags::OwnTries,
     /// Set for the listener for [`pods`].
     is_public_only: bool,
 }
@@ -129,6 +131,7 @@ impl RegistryFront {
             is_confidential: is_loopback_listener || settings.tls,
             logins: logins.map_err(RegistryError::Logins)?,
             first_tries: Default::default(),
+            own_tries: Default::default(),
             is_public_only: false,
         })
     }

@@ -9,9 +9,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::{
-    DownCause, FailingCause, PrivateOpening, RegistryHealth, serves_models,
-};
+use darner_mirror_upstream::{DownCause, PrivateOpening, RegistryHealth, serves_models};
 use darner_proto::name::RegistryName;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
@@ -69,11 +67,9 @@ impl ResolveCall<'_> {
             (true, false) => HANGING_BY_DIGEST,
         })
         .await;
-        // Holders show no listed image while the registry is only slow. If the runtime pulled past this node, they would keep the old one.
-        let may_be_hidden = || {
-            self.is_listed()
-                && self.status().health == RegistryHealth::Failing(FailingCause::Intermittent)
-        };
+        // Holders show no listed image while the registry is only slow.
+        let may_be_hidden =
+            || self.is_listed() && self.facts.resolves_name && !self.status().health.is_down();
         if !self.is_held().await && !may_be_hidden() {
             sleep_until(deadline.min(self.began_at + timeouts::SLOW_REGISTRY)).await;
             if let Some((request, size)) = self.unchecked_blob().await {
