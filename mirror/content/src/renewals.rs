@@ -81,14 +81,22 @@ impl ContentService {
     /// Returns whether the registries and the owners have answered for all.
     async fn renew_due_names(&self, schedule: &mut RenewalSchedule) -> bool {
         let (resolver, mut failures) = (&self.0.resolver, HashMap::new());
-        let owners_of = |name: &HeldName| identities(&resolver.owners_of(&name.repository));
+        let reachability = self.0.public.parts().peers.reachability();
+        let owners_of = |name: &HeldName| {
+            let mut owners = resolver.owners_of(&name.repository);
+            owners.retain(|it| reachability.unreachable(it).is_none());
+            identities(&owners)
+        };
         for name in schedule.due(self.held_names().await, now_ms(), owners_of) {
             let (repository, target) = (&name.repository, name.target());
             let failed: &mut usize = failures.entry(repository.registry.clone()).or_default();
             if *failed == MAX_FAILURES {
                 continue;
             }
-            let (owners, outcome) = (owners_of(&name), resolver.renew(&name).await);
+            let (mut owners, outcome) = (owners_of(&name), resolver.renew(&name).await);
+            // An owner that has turned out to be silent counts as new when it returns.
+            let answering = owners_of(&name);
+            owners.retain(|it| answering.contains(it));
             tracing::debug!(source = %repository, name = %name.reference, ?outcome, "checked a held name");
             schedule.record(&name, outcome, owners, now_ms());
             match outcome {

@@ -45,7 +45,10 @@ impl RenewalSchedule {
                 history.answered_ms = history.answered_ms.max(seen_ms);
             }
             if name.is_due(history.answered_ms, now_ms)
-                || is_tag && history.owners != owners_of(&name)
+                || is_tag
+                    && owners_of(&name)
+                        .iter()
+                        .any(|it| !history.owners.contains(it))
             {
                 due.push(((history.failed_ms, history.answered_ms), name.clone()));
             }
@@ -58,7 +61,7 @@ impl RenewalSchedule {
             .collect()
     }
 
-    /// `owners` were those of the name when the renewal began.
+    /// `owners` are those that the renewal has reached.
     pub(super) fn record(
         &mut self,
         name: &HeldName,
