@@ -91,7 +91,7 @@ async fn on_the_first_host(scene: &Scene, second: u32) -> Result<()> {
         scene,
         "status",
         5,
-        &["you are not logged in", "darner login --setup LINK"],
+        &["you are not logged in", "darner login --setup"],
     )
     .await?;
     prints(scene, "login", 5, &["no account exists yet"]).await?;
@@ -104,17 +104,15 @@ async fn on_the_first_host(scene: &Scene, second: u32) -> Result<()> {
         "",
     )?;
     let printed = String::from_utf8(created.stdout)?;
-    ensure!(
-        printed.starts_with("darner join https://10.9.0.1:7423 "),
-        "{printed}"
-    );
-    let arguments = printed
+    let piped = printed
         .trim()
-        .strip_prefix("darner ")
-        .context("no command")?;
+        .strip_suffix(" | darner join https://10.9.0.1:7423");
+    let token = piped
+        .and_then(|it| it.strip_prefix("echo "))
+        .with_context(|| printed.clone())?;
     let program = machine::darner()?.display().to_string();
     let join = format!(
-        "exec '{program}' {arguments} --config '{}'",
+        "exec '{program}' join https://10.9.0.1:7423 --config '{}' <<END\n{token}\nEND",
         settings("second")?
     );
     // The token admits one process. The second start needs none.
