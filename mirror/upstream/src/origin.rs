@@ -20,6 +20,7 @@ const TOKEN_SERVICES: [(&str, &str); 4] = [
 
 /// The name under which Docker Hub's repositories of one component mean `library/...`.
 const DOCKER_HUB: &str = "docker.io";
+const DOCKER_HUB_HOSTS: [&str; 2] = ["registry-1.docker.io", "index.docker.io"];
 
 /// A registry's own address.
 #[derive(Debug)]
@@ -31,6 +32,8 @@ pub(super) struct RegistryOrigin {
     project: String,
     is_hub: bool,
     has_other_host: bool,
+    /// The registry's name, if the address is not its own. A cache for several registries reads it from `?ns=`.
+    namespace: Option<String>,
     /// A token service on another host, configured by the operator.
     token_service: Option<Url>,
 }
@@ -50,7 +53,10 @@ impl RegistryOrigin {
             ));
         }
         let (path_prefix, project) = split_at_v2(base.path());
+        let is_own = base.authority() == name.as_str().trim_end_matches(":443")
+            || name.as_str() == DOCKER_HUB && DOCKER_HUB_HOSTS.contains(&base.authority());
         Ok(Self {
+            namespace: (!is_own).then(|| name.as_str().to_owned()),
             has_other_host: base.host_str() != name.as_str().split(':').next(),
             base,
             path_prefix,
@@ -93,6 +99,9 @@ impl RegistryOrigin {
         let mut url = self.base.clone();
         url.set_path(&format!("{}/v2/{repository}/{rest}", self.path_prefix));
         url.set_query(query);
+        if let Some(namespace) = &self.namespace {
+            url.query_pairs_mut().append_pair("ns", namespace);
+        }
         url
     }
 
@@ -319,8 +328,32 @@ mod tests {
             let origin = origin("docker.io", &format!("{host}{base}"));
             let repository = origin.repository(&"a".parse().unwrap());
             let url = origin.url(&repository, "tags/list", Some("n=1"));
-            assert_eq!(url.as_str(), format!("{host}{found}/tags/list?n=1"));
+            assert_eq!(
+                url.as_str(),
+                format!("{host}{found}/tags/list?n=1&ns=docker.io")
+            );
             assert_eq!(origin.ping().as_str(), format!("{host}{ping}"));
+        }
+    }
+
+    #[test]
+    fn only_another_host_is_told_the_registry() {
+        for (name, url, query) in [
+            ("docker.io", "https://registry-1.docker.io", None),
+            ("ghcr.io", "https://ghcr.io:443/v2/team", None),
+            ("r.example:5000", "http://r.example:5000", None),
+            (
+                "r.example:5000",
+                "http://r.example:5001",
+                Some("ns=r.example%3A5000"),
+            ),
+            ("ghcr.io", "https://cache.example", Some("ns=ghcr.io")),
+        ] {
+            assert_eq!(
+                origin(name, url).url("a", "manifests/v1", None).query(),
+                query,
+                "{url}"
+            );
         }
     }
 
