@@ -4,7 +4,7 @@
 //! deleted, or cannot be read, opens nothing. Nothing ends the entries by itself, so they degrade the node's health.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use darner_service::beat;
 use darner_service::health::ProcessHealth;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::text_file;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
@@ -136,8 +137,13 @@ impl OutageFiles {
             .get(self.of_settings.assume_down.len()..)
             .unwrap_or_default();
         let effects = [
-            (!opened.is_empty())
-                .then(|| format!("open {} to every client in an outage", some_of(opened))),
+            // `/readyz` needs no login, so the patterns are only in the log.
+            (!opened.is_empty()).then(|| {
+                format!(
+                    "open private images to every client in an outage (patterns: {})",
+                    opened.len()
+                )
+            }),
             (!assumed.is_empty()).then(|| format!("take {} for down", some_of(assumed))),
         ];
         let effects = Vec::from_iter(effects.into_iter().flatten()).join(", and ");
@@ -179,7 +185,7 @@ fn read_trusted(path: &Path) -> io::Result<String> {
             "other users can write it; give it to root, with mode 0644",
         ));
     }
-    io::read_to_string(file.take(MAX_FILE_BYTES))
+    text_file::read_from(file).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -214,26 +220,24 @@ mod tests {
                 &b"a.example/team/*"[..],
                 0o644,
                 2,
-                "open a.example/team/* to every client",
+                "to every client in an outage (patterns: 1)",
             ),
             (b"a.example/team/*", 0o664, 1, "other users can write it"),
             (
-                b"a.example/team/* \xff",
-                0o644,
-                1,
-                "open_in_outage is ignored",
-            ),
-            (
-                b"a.example/team/* team",
+                b"# ge\xf6ffnet\na.example/team/*",
                 0o644,
                 2,
-                "the wrong entry \"team\"",
+                "(patterns: 1)",
             ),
+            (b"a.example/team/* team", 0o644, 1, "unclear in line 1"),
         ] {
             fs::write(&file, content).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
             let (count, text) = state();
-            assert!(count == patterns && text.contains(said), "{count}: {text}");
+            assert!(
+                count == patterns && text.contains(said) && !text.contains("a.example"),
+                "{count}: {text}"
+            );
         }
         fs::rename(&file, files.directory.join("openInOutage")).unwrap();
         let (count, text) = state();

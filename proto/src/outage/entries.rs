@@ -1,18 +1,16 @@
 //! The entries of `open_in_outage` and `assume_down`, and the files that add to them. Pure.
 //!
 //! A file has the name of its setting. Entries are separated by commas or white space, and `#` begins a comment. An operator writes
-//! them in a hurry, so a wrong entry is only left out.
+//! them in a hurry, so the other lines count beside an unclear one. That line opens nothing: its bullet may look like the pattern `*`,
+//! and its first word may be a comment's mark.
 
 use std::fmt;
 
 use super::scope::{MAX_PATTERNS, RepositoryPattern};
 use crate::name::RegistryName;
-use crate::pulls::bounded_text;
 
 pub const OPEN_IN_OUTAGE: &str = "open_in_outage";
 pub const ASSUME_DOWN: &str = "assume_down";
-/// The characters of a wrong entry that are shown.
-const MAX_SHOWN: usize = 60;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutageEntries {
@@ -21,52 +19,67 @@ pub struct OutageEntries {
 }
 
 impl OutageEntries {
-    /// Adds the new entries of a file. Returns why the first of the wrong ones is left out.
+    /// Adds the new entries of a file. Returns why its first unclear line is left out, without that line's text, which may be private.
     pub fn add_file(&mut self, name: &str, text: &str) -> Option<String> {
         match name {
-            OPEN_IN_OUTAGE => add(&mut self.open_in_outage, text, |entry| {
-                entry.parse().map_err(|it| format!("{it}"))
-            }),
-            ASSUME_DOWN => add(&mut self.assume_down, text, |entry| {
-                entry
-                    .parse()
-                    .map(RegistryName::without_alias)
-                    .map_err(|it| format!("{it}"))
-            }),
+            OPEN_IN_OUTAGE => {
+                let advice = "write only patterns such as registry.example/team/*, without bullets, quotes or tags, and * only alone on its line";
+                add(&mut self.open_in_outage, text, advice, |entry, line| {
+                    let pattern: RepositoryPattern = entry.parse().ok()?;
+                    (pattern.to_string() != "*" || entry == line.trim()).then_some(pattern)
+                })
+            }
+            ASSUME_DOWN => {
+                let advice =
+                    "write only registries such as registry.example, without bullets or quotes";
+                add(&mut self.assume_down, text, advice, |entry, _| {
+                    let is_host = entry == "localhost" || entry.contains(['.', ':']);
+                    entry
+                        .parse()
+                        .ok()
+                        .filter(|_| is_host)
+                        .map(RegistryName::without_alias)
+                })
+            }
             _ => Some(format!("is not named {OPEN_IN_OUTAGE} or {ASSUME_DOWN}")),
         }
     }
 }
 
+/// `parse` gets an entry and its whole line.
 fn add<T: PartialEq>(
     list: &mut Vec<T>,
     text: &str,
-    parse: impl Fn(&str) -> Result<T, String>,
+    advice: &str,
+    parse: impl Fn(&str, &str) -> Option<T>,
 ) -> Option<String> {
-    let lines = text.trim_start_matches('\u{feff}').lines();
-    let lines = lines.map(|line| line.split('#').next().unwrap_or_default());
-    let entries = lines.flat_map(|line| line.split(|it: char| it == ',' || it.is_whitespace()));
     let mut fault = None;
-    for entry in entries.filter(|it| !it.is_empty()) {
-        let is_toml =
-            entry.contains(['"', '\'', '=']) || [OPEN_IN_OUTAGE, ASSUME_DOWN].contains(&entry);
-        let why = match parse(entry) {
-            _ if is_toml => {
-                "write only the entries, without the setting's name, brackets or quotes".to_owned()
+    for (number, line) in (1..).zip(text.lines().flat_map(|it| it.split('\r'))) {
+        let words = line
+            .split('#')
+            .next()
+            .unwrap_or_default()
+            .split(|it: char| it == ',' || it.is_whitespace());
+        let entries: Option<Vec<T>> = words
+            .filter(|it| !it.is_empty())
+            .map(|it| parse(it, line))
+            .collect();
+        if entries.is_none() {
+            fault.get_or_insert_with(|| {
+                format!("is unclear in line {number}, which is ignored: {advice}")
+            });
+        }
+        for entry in entries.into_iter().flatten() {
+            match list.contains(&entry) {
+                true => {}
+                false if list.len() < MAX_PATTERNS => list.push(entry),
+                false => {
+                    return Some(format!(
+                        "is ignored from line {number}: a node takes {MAX_PATTERNS} entries at most"
+                    ));
+                }
             }
-            Ok(parsed) if list.contains(&parsed) => continue,
-            Ok(parsed) if list.len() < MAX_PATTERNS => {
-                list.push(parsed);
-                continue;
-            }
-            Ok(_) => format!("a node takes {MAX_PATTERNS} entries at most"),
-            Err(why) => why,
-        };
-        fault.get_or_insert_with(|| {
-            bounded_text(&format!(
-                "has the wrong entry \"{entry:.MAX_SHOWN$}\": {why}"
-            ))
-        });
+        }
     }
     fault
 }
@@ -89,7 +102,7 @@ mod tests {
     #[test]
     fn files_are_read_as_editors_and_kubectl_write_them() {
         let mut entries = OutageEntries::default();
-        let text = "\u{feff}a.example/team/*\r\n# b.example/*\r\n\r\nc.example/app, a.example/team/* # again";
+        let text = "a.example/team/*\r\n# b.example/*\rc.example/app, a.example/team/* # again";
         assert_eq!(entries.add_file(OPEN_IN_OUTAGE, text), None);
         assert_eq!(
             some_of(&entries.open_in_outage),
@@ -100,16 +113,33 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_entry_is_named_and_the_others_count() {
+    fn an_unclear_line_opens_nothing_and_the_others_count() {
         let mut entries = OutageEntries::default();
-        let fault = entries
-            .add_file(OPEN_IN_OUTAGE, "a.example/app:1 a.example/other")
-            .unwrap();
-        assert!(
-            fault.contains("\"a.example/app:1\"") && fault.contains("without a tag"),
-            "{fault}"
-        );
+        for line in [
+            "* a.example/x",
+            "a.example/ *",
+            "* # 12",
+            "*/*, a.example/x",
+            "- a.example/x",
+            "// a.example/x",
+            "; a.example/x",
+            "not a.example/x",
+            "a.example/app:1 a.example/x",
+            "open_in_outage = [\"a.example/*\"]",
+        ] {
+            let fault = entries
+                .add_file(OPEN_IN_OUTAGE, &format!("a.example/other\n{line}"))
+                .unwrap();
+            assert!(
+                fault.contains("line 2") && !fault.contains("a.example"),
+                "{fault}"
+            );
+        }
         assert_eq!(some_of(&entries.open_in_outage), "a.example/other");
+        assert!(
+            entries.add_file(ASSUME_DOWN, "not a.example").is_some()
+                && entries.assume_down.is_empty()
+        );
         assert!(entries.add_file("openInOutage", "*").is_some());
         assert_eq!(entries.open_in_outage.len(), 1);
         let many = Vec::from_iter((0..300).map(|it| format!("a.example/{it}"))).join(" ");
@@ -118,13 +148,10 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_the_config_file_opens_nothing_and_is_explained() {
-        for text in ["open_in_outage = [\"a.example/*\"]", "'a.example/*'"] {
-            let mut entries = OutageEntries::default();
-            let fault = entries.add_file(OPEN_IN_OUTAGE, text).unwrap();
-            assert!(fault.contains("only the entries"), "{fault}");
-            assert_eq!(entries, OutageEntries::default());
-        }
+    fn a_star_alone_opens_everything() {
+        let mut entries = OutageEntries::default();
+        assert_eq!(entries.add_file(OPEN_IN_OUTAGE, " * \r\n"), None);
+        assert_eq!(some_of(&entries.open_in_outage), "*");
     }
 
     proptest! {

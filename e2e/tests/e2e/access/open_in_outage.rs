@@ -478,13 +478,13 @@ fn a_file_opens_images_without_a_restart_until_it_is_deleted() {
         check_is_closed_at(&cluster.mirrors[1], &listed).await?;
 
         let file = scene.path("new-file");
-        fs::write(&file, format!("no-registry {LISTED}\n"))?;
+        fs::write(&file, format!("* {LISTED}\n{LISTED}\n"))?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
         fs::create_dir(&directory)?;
         fs::rename(file, directory.join("open_in_outage"))?;
         pull_without_login(&cluster.mirrors[1], &listed).await?;
         check_is_closed_at(&cluster.mirrors[1], &other).await?;
-        until_printed(scene, &["status"], 3, "the wrong entry \"no-registry\"").await?;
+        until_printed(scene, &["status"], 3, "unclear in line 1").await?;
 
         fs::remove_dir_all(&directory)?;
         for node in &cluster.mirrors {
