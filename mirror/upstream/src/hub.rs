@@ -61,8 +61,8 @@ const MAX_PUBLIC_PATH_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub(super) struct Hub {
     base: Url,
-    /// How long a cached manifest stands for the hub's answer about a revision.
-    revision_fresh_for: Duration,
+    /// How long a cached manifest stands for the hub's answer about a branch.
+    branch_fresh_for: Duration,
     revisions: HubRevisions,
     trees: HubTrees,
     api_waits: HubApiWaits,
@@ -142,7 +142,7 @@ impl Hub {
         base.set_path(&format!("{place}/"));
         Some(Self {
             base,
-            revision_fresh_for: settings.tag_ttl.min(MANIFEST_FRESH_FOR),
+            branch_fresh_for: settings.tag_ttl.min(MANIFEST_FRESH_FOR),
             revisions: HubRevisions::default(),
             trees: HubTrees::default(),
             api_waits: HubApiWaits::default(),
@@ -216,8 +216,12 @@ impl Hub {
         reference: &str,
     ) -> Result<HubManifest, HubFailure> {
         let requested: Option<Digest> = reference.parse().ok();
-        let limit = requested.map_or(self.revision_fresh_for, |_| MANIFEST_FRESH_FOR);
         let revision = Revision::of_name(name).ok_or_else(missing)?;
+        let limit = if requested.is_some() || revision.is_commit() {
+            MANIFEST_FRESH_FOR
+        } else {
+            self.branch_fresh_for
+        };
         let known = self.known(caller, &revision, limit).await?;
         let Some(part) = requested.filter(|requested| !requested.matches(&known.bytes)) else {
             return Ok(known);

@@ -47,8 +47,6 @@ const NAME_IN_FULL: &str =
 const MIRROR_CONNECTIONS: u32 = 64;
 /// A seed reads for all nodes.
 const SEED_CONNECTIONS: u32 = 128;
-/// The hub's clients name a branch in the request for each file, and the hub limits such requests.
-const HUB_TAG_TTL: Duration = Duration::from_secs(60);
 
 settings! {
     /// `[[upstream]]`
@@ -102,8 +100,8 @@ settings! {
         /// Has no effect: no credential of a client leaves its node.
         seeds_see_passwords: bool = boolean().or(false),
         /// How long a resolved tag is cached. With `"0s"` a pull sees every completed push. Missing tags are never
-        /// cached. Default: `"0s"`; for `huggingface.co` `"60s"`.
-        tag_ttl: Duration = time(parse::duration).or_else(|_| name.as_ref().map(default_tag_ttl)),
+        /// cached.
+        tag_ttl: Duration = time(parse::duration).or("0s"),
         /// Limits how long stale tags are served in an outage, from the last pull or the last six-hourly check. Public content is
         /// served by digest as long, and at least a day. Default: no limit for held images, and a day for models.
         tag_stale: Option<Duration> = time(parse::duration).optional(),
@@ -136,7 +134,7 @@ impl UpstreamSettings {
     pub fn new(name: RegistryPattern, url: impl Into<String>, max_connections: usize) -> Self {
         Self {
             public_registry: is_public_registry(&name),
-            tag_ttl: default_tag_ttl(&name),
+            tag_ttl: Duration::ZERO,
             name,
             url: url.into(),
             max_connections,
@@ -237,13 +235,6 @@ pub fn default_connections(role: Role) -> usize {
 /// Whether the registry is known to always have public repositories.
 fn is_public_registry(name: &RegistryPattern) -> bool {
     name.as_str() == "docker.io"
-}
-
-fn default_tag_ttl(name: &RegistryPattern) -> Duration {
-    match name.as_str() {
-        REGISTRY => HUB_TAG_TTL,
-        _ => Duration::ZERO,
-    }
 }
 
 fn default_url(section: &Section<'_>, name: &Option<RegistryPattern>) -> Option<String> {

@@ -73,7 +73,7 @@ impl ModelCall<'_> {
         response: Response<Body>,
     ) -> Option<Response<Body>> {
         let key = self.description_key();
-        if response.status() != StatusCode::OK || self.hub.branch_cached_for().is_zero() {
+        if response.status() != StatusCode::OK {
             return Some(response);
         }
         let (head, body) = response.into_parts();

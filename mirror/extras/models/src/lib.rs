@@ -51,6 +51,7 @@ use darner_proto::digest::Digest;
 use darner_proto::hub::{DEFAULT, REGISTRY, Revision};
 use darner_proto::name::Repository;
 use darner_proto::pulls::PullProblem;
+use darner_service::identity::PeerCaller;
 use darner_service::settings::RouteTo;
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
@@ -84,8 +85,6 @@ pub struct ModelsFront {
     files: FileFront,
     upstreams: Upstreams,
     accounting: Arc<RequestAccounting>,
-    /// Whether clients reach this node without TLS.
-    is_plain: bool,
     lists: ListCaches,
     doubts: RevisionDoubts,
     descriptions: HubDescriptions,
@@ -132,14 +131,12 @@ impl ModelsFront {
         files: &FileFront,
         upstreams: &Upstreams,
         accounting: Arc<RequestAccounting>,
-        is_plain: bool,
     ) -> Self {
         Self {
             content: content.clone(),
             files: files.clone(),
             upstreams: upstreams.clone(),
             accounting,
-            is_plain,
             lists: ListCaches::default(),
             doubts: RevisionDoubts::default(),
             descriptions: HubDescriptions::default(),
@@ -462,12 +459,13 @@ impl ModelCall<'_> {
         Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
     }
 
-    /// The client's endpoint, with a final slash; `None` if its scheme is not known.
+    /// The client's endpoint, with a final slash; `None` if it has named no host.
     fn here(&self) -> Option<String> {
         let host = self.head.headers.get(header::HOST)?.to_str().ok()?;
-        self.models
-            .is_plain
-            .then(|| format!("http://{host}{PATH}/"))
+        Some(format!(
+            "{}://{host}{PATH}/",
+            PeerCaller::scheme_of(&self.head.extensions)
+        ))
     }
 
     /// Passes the request on to the hub.

@@ -2,6 +2,8 @@
 //!
 //! Any client may list the files of a gated model, and read its card and licence. The hub also redirects an old or
 //! differently capitalised name before it checks access. So none of these proves access: [`Hub::describe`] says what does.
+//!
+//! A branch is checked at each request, with a `HEAD` for one of its files. That names the commit, and files have a larger quota.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +16,15 @@ use reqwest::Response;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::listing::{HubInfo, HubManifest};
-use super::{Hub, HubCaller, HubFailure, MANIFEST_FRESH_FOR, is_denial, offers_file};
+use super::listing::{HubInfo, HubListing, HubManifest};
+use super::{COMMIT, Hub, HubCaller, HubFailure, MANIFEST_FRESH_FOR, is_denial, offers_file};
 
 /// After this time a revision is described again, whatever is known of it.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(3600);
+/// A branch's description may change without a commit, as when the model gets a gate.
+const BRANCH_DESCRIBED_FOR: Duration = Duration::from_secs(60);
+/// All clients may read it in a gated model. The hub also names the commit if the file is missing.
+const MODEL_CARD: &str = "README.md";
 /// For each of the two caches.
 const MAX_CACHED_BYTES: u64 = 32 << 20;
 /// The weight of a verdict without a manifest.
@@ -26,7 +32,7 @@ const EMPTY_WEIGHT: usize = 4 << 10;
 
 /// A revision and a credential, since access differs between clients.
 type CallerRevision = (Revision, Option<HeaderValue>);
-/// Locked during a look-up, which coalesces concurrent requests.
+/// With the time at which its look-up began. Locked during a look-up, which coalesces concurrent requests.
 type VerdictSlot = Arc<Mutex<Option<(Instant, RevisionVerdict)>>>;
 
 #[derive(Debug)]
@@ -34,7 +40,7 @@ pub(super) struct HubRevisions {
     /// With their weights.
     verdicts: LazyCache<CallerRevision, (VerdictSlot, usize)>,
     /// The commits that branches have just pointed to. A branch's description is that of its commit too.
-    heads: LazyCache<CallerRevision, (Instant, Arc<HubInfo>)>,
+    heads: LazyCache<CallerRevision, Arc<HubInfo>>,
 }
 
 #[derive(Debug)]
@@ -56,10 +62,10 @@ impl Default for HubRevisions {
                 |(_, weight): &(VerdictSlot, usize)| EMPTY_WEIGHT + weight,
                 MAX_AGE,
             ),
-            heads: LazyCache::recently_used(
+            heads: LazyCache::sized(
                 MAX_CACHED_BYTES,
-                |(_, info): &(Instant, Arc<HubInfo>)| EMPTY_WEIGHT + info.json.len(),
-                MANIFEST_FRESH_FOR,
+                |_, info: &Arc<HubInfo>| EMPTY_WEIGHT + info.json.len(),
+                Some(MANIFEST_FRESH_FOR),
             ),
         }
     }
@@ -78,18 +84,26 @@ impl Hub {
             (revision.clone(), caller.authorization.clone()),
         );
         let (slot, _) = verdicts.get_or_default(key.clone()).await;
+        let asked_at = Instant::now();
         let mut last = slot.lock().await;
+        let began_at = Instant::now();
         match &mut *last {
             Some((at, RevisionVerdict::Readable { manifest, made })) => {
-                if at.elapsed() < limit {
+                if asked_at < *at + limit {
                     return Ok(manifest.clone());
                 }
-                if made.elapsed() < MAX_AGE && self.passes_gate(caller, revision).await? {
-                    *at = Instant::now();
+                let stands = if revision.is_commit() {
+                    made.elapsed() < MAX_AGE && self.passes_gate(caller, revision).await?
+                } else {
+                    made.elapsed() < BRANCH_DESCRIBED_FOR
+                        && self.is_unmoved(caller, revision, manifest).await?
+                };
+                if stands {
+                    *at = began_at;
                     return Ok(manifest.clone());
                 }
             }
-            Some((at, RevisionVerdict::Refused)) if at.elapsed() < self.revision_fresh_for => {
+            Some((at, RevisionVerdict::Refused)) if at.elapsed() < MANIFEST_FRESH_FOR => {
                 return Err(caller.denied());
             }
             Some((at, RevisionVerdict::TooLong)) if at.elapsed() < MAX_AGE => {
@@ -98,7 +112,7 @@ impl Hub {
             _ => {}
         }
         let described = self.describe(caller, revision).await;
-        let made = Instant::now();
+        let made = began_at;
         match &described {
             Ok(manifest) => {
                 let (manifest, weight) = (manifest.clone(), manifest.bytes.len());
@@ -183,8 +197,7 @@ impl Hub {
     ) -> Result<Arc<HubInfo>, HubFailure> {
         let heads = &self.revisions.heads;
         let key = |revision| (revision, caller.authorization.clone());
-        let head = heads.get(&key(revision.clone())).await;
-        if let Some((_, info)) = head.filter(|(at, _)| at.elapsed() < self.revision_fresh_for) {
+        if let Some(info) = heads.get(&key(revision.clone())).await {
             return Ok(info);
         }
         let (info, _) = self
@@ -192,11 +205,26 @@ impl Hub {
             .await?;
         let info = Arc::new(info);
         if let Some(commit) = info.commit.as_ref().filter(|_| !revision.is_commit()) {
-            heads
-                .insert(key(revision.at(commit)), (Instant::now(), info.clone()))
-                .await;
+            heads.insert(key(revision.at(commit)), info.clone()).await;
         }
         Ok(info)
+    }
+
+    /// Whether the hub still names the commit of `known` for the branch.
+    async fn is_unmoved(
+        &self,
+        caller: &HubCaller<'_>,
+        branch: &Revision,
+        known: &HubManifest,
+    ) -> Result<bool, HubFailure> {
+        let answer = self.head(caller, branch, MODEL_CARD).await?;
+        let named = answer
+            .headers()
+            .get(COMMIT)
+            .and_then(|it| it.to_str().ok())
+            .filter(|_| !is_denial(&answer));
+        Ok(named.is_some()
+            && HubListing::parse(&known.bytes).is_some_and(|it| it.commit() == named))
     }
 
     /// Whether the hub offers the caller a file that it refuses anonymous clients. That renews access without a call of

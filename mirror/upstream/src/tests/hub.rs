@@ -88,6 +88,50 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
 }
 
 #[tokio::test]
+async fn a_branch_follows_each_push_with_one_call_of_the_api() {
+    let commit = Arc::new(parking_lot::Mutex::new(COMMIT.to_owned()));
+    let current = commit.clone();
+    let registry = MockServer::start(move |seen| {
+        let commit = current.lock().clone();
+        match seen.path.as_str() {
+            "/api/models/team/model/revision/main" => {
+                answer(200, &[], json!({"sha": commit}).to_string())
+            }
+            _ => answer(
+                404,
+                &[
+                    ("x-error-code", "EntryNotFound"),
+                    ("x-repo-commit", &commit),
+                ],
+                "",
+            ),
+        }
+    });
+    let (hub, branch, latest) = (hub(&registry), at("main"), tag());
+    for pushed in [COMMIT.to_owned(), "2".repeat(40)] {
+        commit.lock().clone_from(&pushed);
+        for _ in 0..3 {
+            let manifest = hub
+                .manifest(&branch, &latest, Access::Anonymous)
+                .await
+                .unwrap();
+            assert_eq!(
+                serde_json::from_slice::<Value>(&manifest.bytes).unwrap()["info"]["sha"],
+                pushed
+            );
+        }
+    }
+    assert_eq!(
+        registry
+            .seen()
+            .iter()
+            .filter(|it| it.path.starts_with("/api/"))
+            .count(),
+        2
+    );
+}
+
+#[tokio::test]
 async fn a_public_licence_gives_no_access_to_a_gated_model() {
     let registry = MockServer::start(|seen| {
         let path = seen.path.as_str();
