@@ -3,6 +3,7 @@
 //! - Signatures and referrers come along, those of each platform and of each other too.
 //! - If one platform is pulled, the imported name means the index only where clients need its digest: if the name pins it, or
 //!   if it is signed. Otherwise the name means the platform's manifest, since `ctr` refuses an index with absent platforms.
+//!   With the index come all its entries for that platform, since each runtime chooses another compression.
 //! - A mirror serves images while their registry is down, but cannot say then whether they are signed. So through a mirror,
 //!   signatures that cannot be read are a warning. From a registry they fail the image.
 
@@ -69,6 +70,17 @@ impl PullBundle<'_> {
         } else {
             top
         };
+        for other in content
+            .alternatives
+            .iter()
+            .filter(|_| root.digest != top.digest)
+        {
+            let name = ImageName::new(image.repository.clone(), Reference::Digest(*other));
+            let other =
+                manifests::fetch(&client, self.layout, &name, &PlatformChoice::All, observer)
+                    .await?;
+            self.fetch_new_blobs(&client, &other, observer).await?;
+        }
         let mut imported = attached.entries;
         if root.digest != top.digest || !imported.is_empty() {
             imported.insert(0, layout::entry(root, Some(image)));
@@ -133,7 +145,12 @@ impl PullBundle<'_> {
                 .await
                 {
                     // A list that clients keep still names the referrers that the registry has deleted.
-                    Err(error) if error.status() == Some(404) => continue,
+                    Err(error)
+                        if error.status() == Some(404)
+                            && matches!(name.reference, Reference::Digest(_)) =>
+                    {
+                        continue;
+                    }
                     content => content?,
                 };
                 self.fetch_new_blobs(client, &content, observer).await?;

@@ -46,6 +46,8 @@ pub(super) struct PullImageContent {
     /// What the name means at the registry: `top`, or the index that it was chosen from.
     pub(super) named: RootDescriptor,
     pub(super) manifests: Vec<Digest>,
+    /// The other entries of `named` for the same platform, which are not in the layout.
+    pub(super) alternatives: Vec<Digest>,
     pub(super) configs: HashSet<Digest>,
     /// Each once, in the order of the manifests: the configuration, then the layers.
     pub(super) blobs: Vec<PullBlob>,
@@ -64,14 +66,18 @@ pub(super) async fn fetch(
         layout,
         observer,
     };
-    let reference = match &image.reference {
+    let top = match &image.reference {
         // Docker Hub counts each `GET` of a manifest towards its rate limit, and the layout may have this one.
         tag @ Reference::Tag(_) if client.is_direct() => {
-            Reference::Digest(client.resolve(tag).await?)
+            let by_digest = Reference::Digest(client.resolve(tag).await?);
+            match fetcher.manifest(&by_digest, None).await {
+                // In some regions, registry.k8s.io serves signatures only by tag.
+                Err(error) if error.status() == Some(404) => fetcher.manifest(tag, None).await,
+                top => top,
+            }
         }
-        reference => reference.clone(),
-    };
-    let top = fetcher.manifest(&reference, None).await?;
+        reference => fetcher.manifest(reference, None).await,
+    }?;
     match choice {
         PlatformChoice::All => fetcher.all(image, top).await,
         PlatformChoice::Only(wanted) => fetcher.one(image, top, wanted, true).await,
@@ -132,8 +138,13 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
             self.check_platform(image, manifest.config(), wanted)
                 .await?;
         }
+        let alternatives = platform.iter().flat_map(|it| walk.alternatives_to(it));
+        let alternatives = alternatives.map(|it| it.digest).collect();
         let top = RootDescriptor::of(&response, &manifest, platform);
-        Ok(self.resolved(image, named, top, blobs))
+        Ok(PullImageContent {
+            alternatives,
+            ..self.resolved(image, named, top, blobs)
+        })
     }
 
     /// The index with everything it names, or a single image. Only one manifest is in memory at a time.
@@ -172,6 +183,7 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
             top,
             named,
             manifests: blobs.manifests,
+            alternatives: Vec::new(),
             configs: blobs.configs,
             blobs: blobs.in_order,
         }

@@ -13,6 +13,7 @@
 //! | [`open`] | read ranges of content for a client |
 //! | [`proofs`] | let held content pass as public only if the registry has sent it |
 //! | [`protection`] | keep pods from displacing the records of what other clients use |
+//! | [`unrequested`] | keep the blobs that a runtime never requests |
 //! | [`renewals`] | keep the names of held images ready for an outage |
 //! | [`outage`] | open listed private images while their registry is down |
 //! | [`held_answers`] | tell operators while held content stands in for a failing registry |
@@ -45,6 +46,7 @@ pub mod repair;
 
 mod resolve;
 
+mod unrequested;
 mod unstored;
 
 use std::collections::HashSet;

@@ -78,7 +78,8 @@ impl ContentService {
             self.in_background(async move {
                 service
                     .prove_listed(&repository, manifest, ProofOccasion::Pull)
-                    .await
+                    .await;
+                service.keep_unrequested(&repository, manifest).await;
             });
         }
     }
@@ -126,6 +127,7 @@ impl ContentService {
         self.in_background(async move {
             if is_blob {
                 service.prove_stored(&repository, digest).await;
+                service.fetch_unless_held(&repository, digest).await;
             } else {
                 service
                     .prove_listed(&repository, digest, ProofOccasion::Upkeep)

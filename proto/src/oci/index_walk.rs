@@ -79,6 +79,14 @@ impl IndexWalk {
         Some(entry)
     }
 
+    /// The remaining entries for the same machines as `taken`. An index may list a platform with gzip, zstd and EROFS: containerd
+    /// reads all those manifests, and each runtime takes the layers of another.
+    pub fn alternatives_to(&self, taken: &Platform) -> Vec<Descriptor> {
+        let entries = self.pending.iter().rev().map(|it| &it.0);
+        let alike = entries.filter(|it| it.platform.as_ref().is_some_and(|it| it.is_alike(taken)));
+        alike.cloned().collect()
+    }
+
     /// The platforms of the indexes so far, for a message; `None` if they name none.
     pub fn offered(&self) -> Option<String> {
         (!self.offered.is_empty()).then(|| self.offered.join(", "))
@@ -143,6 +151,25 @@ mod tests {
         assert_eq!(rest(&mut all), [0, 1, 2, 3, 4, 5]);
         let offered = "linux/amd64/v3, linux/386, linux/amd64";
         assert_eq!(one.offered().as_deref(), Some(offered));
+    }
+
+    #[test]
+    fn only_entries_for_the_same_machines_are_alternatives() {
+        let mut walk = amd64();
+        walk.enter(&index(&[
+            "linux/386",
+            "linux/amd64",
+            "",
+            "linux/amd64/v1",
+            "linux/amd64/v3",
+            "linux/amd64",
+        ]))
+        .unwrap();
+        let taken = walk.next_entry().unwrap().platform.unwrap();
+        assert_eq!(
+            Vec::from_iter(walk.alternatives_to(&taken).iter().map(|it| it.size)),
+            [3, 5]
+        );
     }
 
     #[test]

@@ -99,6 +99,13 @@ impl Platform {
         self.runs_on(other) && self.processor().architecture == other.processor().architecture
     }
 
+    /// Whether both are for the same machines. A runtime then chooses between their images by compression or by its snapshotter.
+    pub fn is_alike(&self, other: &Self) -> bool {
+        self.os.eq_ignore_ascii_case(&other.os)
+            && self.os_version == other.os_version
+            && self.processor() == other.processor()
+    }
+
     /// How well an image for this platform suits `machine`: the lowest is the best, and `None` does not run.
     pub(super) fn rank_on(&self, machine: &Self) -> Option<(usize, bool)> {
         if !self.os.eq_ignore_ascii_case(&machine.os) {

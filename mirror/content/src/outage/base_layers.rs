@@ -10,6 +10,7 @@ use darner_mirror_resolve::names::{MAX_MANIFEST, links};
 use darner_mirror_upstream::RequestBudget;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
+use darner_proto::oci::inline_config;
 use darner_proto::peer::ResolveTarget;
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
@@ -37,9 +38,18 @@ impl ContentService {
         let (rules, repository) = (HolderRules::of(self)?, root.repository()?);
         let mut level = vec![root.manifest_bytes()];
         for _ in 0..MAX_DEPTH {
-            let entries =
-                Vec::from_iter(std::mem::take(&mut level).iter().flat_map(|it| links(it)));
-            for (digest, link) in entries.into_iter().filter(|it| rules.has_bytes(&it.0)) {
+            let manifests = std::mem::take(&mut level);
+            // A runtime does not request a config that its manifest contains either.
+            let is_inline = |digest: &Digest| {
+                manifests
+                    .iter()
+                    .filter_map(|it| inline_config(it))
+                    .any(|it| digest.matches(&it))
+            };
+            let entries = manifests.iter().flat_map(|it| links(it));
+            for (digest, link) in
+                Vec::from_iter(entries.filter(|it| rules.has_bytes(&it.0) || is_inline(&it.0)))
+            {
                 let target = if link.manifest {
                     ResolveTarget::Manifest(Reference::Digest(digest))
                 } else {

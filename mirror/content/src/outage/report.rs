@@ -10,6 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, ImageFacts, MAX_RUNTIME_IMAGES};
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::oci::Platform;
 use darner_proto::outage::report::{
     ImageStanding, MAX_REPORT_BYTES, OutageReport, PlatformStanding, RepositoryStanding,
     StandingKind, TagStanding,
@@ -19,7 +20,7 @@ use darner_proto::peer::ResolveTarget;
 use super::RuntimeView;
 use super::holder::HolderRules;
 use crate::ContentService;
-use crate::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
+use crate::held_manifest::HeldManifest;
 
 /// An index, an index in it, and an image.
 const MAX_DEPTH: usize = 3;
@@ -47,7 +48,9 @@ struct KnownNames {
 
 /// The image of one platform.
 struct HeldPlatform<'a> {
-    image: &'a ImageFacts,
+    digest: Digest,
+    /// `None` for an alternative whose manifest this node lacks.
+    image: Option<&'a ImageFacts>,
     /// Empty unless an index names the platform.
     name: String,
     /// The manifests from the root to this one.
@@ -255,7 +258,8 @@ impl ReportScan<'_> {
         roots
     }
 
-    /// The runnable images at or below `digest` of which this node has more than the manifest. `above` leads from the root to it.
+    /// The runnable images at or below `digest` of which this node has more than the manifest, and their alternatives, which another
+    /// runtime may choose. `above` leads from the root to it.
     fn platforms(&self, digest: Digest, name: String, above: &[Digest]) -> Vec<HeldPlatform<'_>> {
         let path = [above, &[digest]].concat();
         match self.manifest(&digest) {
@@ -263,17 +267,41 @@ impl ReportScan<'_> {
                 let config = image.blobs.iter().find(|blob| blob.config);
                 let mut ends = config.into_iter().chain(image.blobs.last());
                 let is_begun = ends.any(|blob| self.is_held(StandingKind::Private, &blob.digest));
-                Vec::from_iter(is_begun.then_some(HeldPlatform { image, name, path }))
+                Vec::from_iter(is_begun.then_some(HeldPlatform {
+                    digest,
+                    image: Some(image),
+                    name,
+                    path,
+                }))
             }
             Some(HeldManifest::Index(entries)) if path.len() < MAX_DEPTH => {
-                let mut children = BTreeMap::new();
-                for (child, platform) in entries {
-                    let name = platform.as_ref().map(ToString::to_string);
-                    children.entry(*child).or_insert(name.unwrap_or_default());
-                }
-                children.retain(|_, name| name != ATTESTATION_PLATFORM);
-                let below = |(child, name)| self.platforms(child, name, &path);
-                children.into_iter().flat_map(below).collect()
+                let name = |platform: Option<&Platform>| {
+                    platform.map(ToString::to_string).unwrap_or_default()
+                };
+                let mut children =
+                    BTreeMap::from_iter(entries.iter().rev().map(|it| (it.0, it.1.as_ref())));
+                children.retain(|_, platform| !platform.is_some_and(Platform::is_attestation));
+                let (mut found, mut begun) = (Vec::new(), Vec::new());
+                children.retain(|child, platform| {
+                    let below = self.platforms(*child, name(*platform), &path);
+                    begun.extend(platform.filter(|_| !below.is_empty()));
+                    let is_missing = below.is_empty();
+                    found.extend(below);
+                    is_missing
+                });
+                children.retain(|_, platform| {
+                    platform.is_some_and(|it| begun.iter().any(|begun| it.is_alike(begun)))
+                });
+                found.extend(children.into_iter().map(|(digest, platform)| HeldPlatform {
+                    digest,
+                    image: match self.manifest(&digest) {
+                        Some(HeldManifest::Image(image)) => Some(image),
+                        _ => None,
+                    },
+                    name: name(platform),
+                    path: [&path[..], &[digest]].concat(),
+                }));
+                found
             }
             _ => Vec::new(),
         }
@@ -282,14 +310,31 @@ impl ReportScan<'_> {
     fn image(&self, standing: &RepositoryStanding, root: Digest) -> ImageStanding {
         let (service, mut platforms) = (self.service, Vec::new());
         let mut is_blocked = service.is_repository_blocked(&standing.repository);
-        for HeldPlatform { image, name, path } in self.platforms(root, String::new(), &[]) {
+        for HeldPlatform {
+            digest,
+            image,
+            name,
+            path,
+        } in self.platforms(root, String::new(), &[])
+        {
+            let Some(image) = image else {
+                let none = HeldBlobMask::of([false]);
+                platforms.push(PlatformStanding {
+                    digest,
+                    name,
+                    blobs: 1,
+                    held: none.clone(),
+                    open: none,
+                });
+                continue;
+            };
             // Another node may give out the index.
             let mut own = path.iter().skip(usize::from(path.len() > 1));
             let is_open = own.all(|it| self.opens_manifest(standing, it));
             let blobs = || image.blobs.iter().map(|blob| &blob.digest);
             is_blocked |= blobs().chain(&path).any(|it| service.is_blocked(it));
             platforms.push(PlatformStanding {
-                digest: image.digest,
+                digest,
                 name: if name.is_empty() {
                     image.platform.clone()
                 } else {
@@ -361,7 +406,7 @@ impl ReportScan<'_> {
             .collect();
         let is_unnamed = |root: &Digest| {
             let platforms = self.platforms(*root, String::new(), &[]);
-            platforms.iter().any(|it| !known.contains(&it.image.digest))
+            platforms.iter().any(|it| !known.contains(&it.digest))
         };
         let roots = self.roots(self.runtime.manifests.keys());
         roots

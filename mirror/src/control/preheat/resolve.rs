@@ -102,12 +102,19 @@ impl Preheater {
         }
         let wanted = platform.cloned().unwrap_or_else(Platform::host);
         let mut walk = IndexWalk::for_platform(wanted.clone());
+        let mut alternatives = Vec::new();
         while manifest.lists_manifests() {
             walk.enter(&manifest)?;
             let entry = walk.next_entry().ok_or_else(|| PreheatError::Platform {
                 wanted: Box::new(wanted.clone()),
                 available: walk.offered().unwrap_or_else(|| "no platform".to_owned()),
             })?;
+            alternatives.extend(
+                entry
+                    .platform
+                    .iter()
+                    .flat_map(|it| walk.alternatives_to(it)),
+            );
             let listed = ResolveTarget::Manifest(Reference::Digest(entry.digest));
             let listed = self
                 .content
@@ -116,27 +123,47 @@ impl Preheater {
             manifests.push(found.clone());
             manifest = Manifest::parse(&found.manifest_bytes())?;
         }
-        let mut blobs = BTreeMap::new();
-        for blob in manifest.blobs() {
-            let listed = self.content.listed_blob(&found, blob.digest, blob.size)?;
-            blobs.insert(blob.digest, listed);
-        }
-        let is_empty = || {
-            blobs
-                .is_empty()
-                .then(|| Invalid::new("manifest", "it lists no blobs"))
-        };
-        if let Some(invalid) = manifest.left_out.or_else(is_empty) {
-            return Err(invalid.into());
-        }
-        Ok(PreheatContent {
-            branch: None,
+        let mut content = PreheatContent {
             platform_manifest: Revision::of_repository(repository)
                 .is_none()
                 .then_some(found.digest),
             manifests,
-            blobs,
-        })
+            ..PreheatContent::default()
+        };
+        self.add_blobs(&found, manifest, &mut content)?;
+        for entry in alternatives {
+            let listed = ResolveTarget::Manifest(Reference::Digest(entry.digest));
+            let other = self
+                .content
+                .resolve_listed(&content.manifests[0], &listed, Caller::operator())
+                .await?;
+            let manifest = Manifest::parse(&other.manifest_bytes())?;
+            if !manifest.lists_manifests() {
+                self.add_blobs(&other, manifest, &mut content)?;
+            }
+            content.manifests.push(other);
+        }
+        Ok(content)
+    }
+
+    fn add_blobs(
+        &self,
+        found: &Descriptor,
+        manifest: Manifest,
+        content: &mut PreheatContent,
+    ) -> Result<(), PreheatError> {
+        for blob in manifest.blobs() {
+            let listed = self.content.listed_blob(found, blob.digest, blob.size)?;
+            content.blobs.insert(blob.digest, listed);
+        }
+        let is_empty = content
+            .blobs
+            .is_empty()
+            .then(|| Invalid::new("manifest", "it lists no blobs"));
+        manifest
+            .left_out
+            .or(is_empty)
+            .map_or(Ok(()), |invalid| Err(invalid.into()))
     }
 
     /// Resolves a commit of the hub whose files are listed in the parts of an index.
