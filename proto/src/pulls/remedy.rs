@@ -35,7 +35,7 @@ impl PullProblem {
                 Remedy::Advice("set HF_TOKEN for the client")
             }
             (Self::NoCredentials, _) => Remedy::Advice(
-                "give the client credentials; Podman, CRI-O and Docker's classic image store need [registry] logins, and the first two must also log in to the mirror",
+                "give the client credentials. containerd shows no mirror a password from its own settings, so use imagePullSecrets or a credential provider. Podman, CRI-O and Docker's classic image store need [registry] logins, and the first two must also log in to the mirror",
             ),
             (Self::Busy, _) => {
                 Remedy::Advice("raise [registry] max_requests in the settings of the mirrors")
