@@ -1,14 +1,14 @@
 //! `darner join`: runs the role of a join token, without a config file. The certificate stays in the data directory, so
 //! the same command starts the process again after the token has expired.
 
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use darner_proto::id::Role;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::HEALTH_PART;
-use darner_service::identity::token::JoinToken;
+use darner_service::identity::token::{JoinToken, NotAToken};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
@@ -22,8 +22,9 @@ const JOINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct JoinArgs {
     /// The manager, such as https://10.0.0.2:7423
     manager: String,
-    /// From the console or `darner token join create`; it decides the role
-    token: JoinToken,
+    /// From the console or `darner token join create`; it decides the role [default: read from standard input, which
+    /// keeps it out of the process list]
+    token: Option<JoinToken>,
     /// Leave it running as a systemd service, with the data of an earlier run; needs root
     #[arg(long, conflicts_with = "config")]
     service: bool,
@@ -44,6 +45,13 @@ pub(crate) async fn run(
         settings,
     }: JoinArgs,
 ) -> ExitCode {
+    let token = match token.map_or_else(read_token, Ok) {
+        Ok(token) => token,
+        Err(why) => {
+            run::say(format_args!("error: standard input {why}"));
+            return run::USAGE.into();
+        }
+    };
     if service {
         return service::install(ServiceRole::Member { manager, token }, settings, setup).await;
     }
@@ -82,6 +90,19 @@ pub(crate) async fn run(
         Ok(process) => process.run(start, when_ready).await,
         Err(exit_code) => exit_code,
     }
+}
+
+fn read_token() -> Result<JoinToken, String> {
+    if io::stdin().is_terminal() {
+        run::say(format_args!("Join token:"));
+    }
+    let mut line = String::new();
+    io::stdin()
+        .read_line(&mut line)
+        .map_err(|error| format!("cannot be read: {error}"))?;
+    line.trim()
+        .parse()
+        .map_err(|error: NotAToken| error.to_string())
 }
 
 /// Only this user can read the file.

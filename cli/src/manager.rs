@@ -88,7 +88,7 @@ async fn serve(args: RoleArgs) -> ExitCode {
 pub(crate) fn print_setup_link(manager: &ManagerInstance) {
     if let Some(link) = manager.setup_link() {
         run::say(format_args!(
-            "Make the first administrator, within a day: open this link in a browser on this host, or run darner login --setup '{}'",
+            "Make the first administrator, within a day: run darner login --setup and paste this link, or open it in a browser on this host: {}",
             link.reveal()
         ));
     }

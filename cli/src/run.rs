@@ -274,7 +274,8 @@ impl RoleProcess {
 
     pub(crate) fn certificate_source(&self, role: Role) -> anyhow::Result<CertificateSource> {
         let key_store = darner_service_kubernetes::cluster_key_store(&self.settings);
-        Ok(CertificateSource::new(&self.settings, role, key_store)?)
+        let published = darner_service_kubernetes::AuthorityConfigMap::of(&self.settings);
+        Ok(CertificateSource::new(&self.settings, role, key_store)?.with_published(published))
     }
 
     /// Loads or obtains the certificate for `role`.

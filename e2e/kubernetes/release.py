@@ -20,7 +20,7 @@ HELM_3, HELM_4 = TOOLS / "kubernetes/bin/helm", TOOLS / "helm-4/bin/helm"
 OLD_TAG = "0.1.0"
 VERSION_0_3 = "b94967c1"
 VERSION_0_4 = "06f80084"
-VERSION_0_5 = "07f9d836"
+VERSION_0_6 = "f202e101"
 
 
 def kubectl(*command: str, **options) -> str:

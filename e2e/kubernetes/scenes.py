@@ -19,6 +19,7 @@ import helm_versions
 import model_pods
 import outage
 import platforms
+import pod_tokens
 import relay
 import starts
 import waits
@@ -47,7 +48,7 @@ from release import (
     PROGRAM,
     TAG,
     VALUES,
-    VERSION_0_5,
+    VERSION_0_6,
     helm,
     kubectl,
     metric,
@@ -93,12 +94,14 @@ def uninstall_with_volumes(cluster: Cluster) -> None:
 
 @scene
 def without_storage(cluster):
-    """Without a default StorageClass the servers use temporary space, until the values name a class."""
-    assert "temporary space" in helm("install", "--create-namespace")
+    """Without a default StorageClass the manager needs a choice. Temporary space lasts until the values name a class."""
+    refusal = run("helm", "install", "darner", CHART, "--namespace=darner", "--create-namespace", *VALUES, check=False)
+    assert "no default StorageClass" in refusal, refusal
+    assert "temporary space" in helm("install", "--create-namespace", "--set=manager.persistence.temporary=true")
     pulls(cluster)
     make_volumes(cluster)
     before = pods()
-    assert "temporary space" in helm("upgrade")
+    assert "temporary space" in helm("upgrade", "--set=manager.persistence.temporary=true")
     assert pods() == before
     with Pulls("adding volumes", cluster.nodes):
         kubectl("delete", "statefulset", "darner-seed")
@@ -487,6 +490,7 @@ def install(cluster):
         assert "serves only models" in node.run("curl", "--silent", "--max-time", "10", f"http://{models}/v2/")
         what = f"images that {node.name} had before, and shares"
         wait_for(what, 30, lambda node=node: metric(node, "darner_store_shared_bytes") > 1_000_000)
+    pod_tokens.check(cluster)
     model_pods.load(cluster)
     run(HELM_4, "uninstall", "darner", "--namespace=darner", "--wait")
 
@@ -523,6 +527,7 @@ def last_release(cluster: Cluster) -> None:
         helm("upgrade")
     pulls(cluster)
     test(cluster)
+    wait_for("revoked join tokens", 30, lambda: not kubectl("get", "secret", "darner-tokens", "--output=jsonpath={.data}"))
     platforms.uninstall()
     assert files() == before
     own.unlink()
@@ -530,11 +535,11 @@ def last_release(cluster: Cluster) -> None:
 
 
 @scene
-def upgrade_from_0_5(cluster: Cluster) -> None:
-    """With and without seeds, an upgrade from version 0.5.0 and its rollback fail no pull."""
+def upgrade_from_0_6(cluster: Cluster) -> None:
+    """With and without seeds, an upgrade from version 0.6.0 and its rollback fail no pull."""
     for seeds in (0, 1):
         values = f"--set=seed.replicas={seeds},seed.persistence.temporary=true,manager.persistence.enabled=false"
-        install_released(f"--set=image.tag={OLD_TAG}", values, commit=VERSION_0_5)
+        install_released(f"--set=image.tag={OLD_TAG}", values, commit=VERSION_0_6)
         with Pulls(f"upgrade with {seeds} seeds", cluster.nodes):
             helm("upgrade", "--reset-then-reuse-values", "--set=image.tag=")
         pulls(cluster)

@@ -35,6 +35,7 @@ use crate::members::Members;
 pub mod issue;
 pub mod join_address;
 mod local;
+mod pods;
 mod revoke;
 pub(crate) mod rpc;
 pub(crate) mod seal;
@@ -45,6 +46,7 @@ pub(crate) mod tests;
 
 use issue::{CertificateError, CertificateOrder};
 
+use pods::PodAdmission;
 pub use revoke::RevokeOutcome;
 use seal::{Seal, SealError};
 use standing_tokens::StandingTokens;
@@ -69,6 +71,7 @@ struct AuthorityShared {
     /// Whether this manager issues certificates; `false` if they come from files.
     issues: bool,
     standing: StandingTokens,
+    pods: Option<PodAdmission>,
     /// Encrypts the signing key, so that a copy of the database does not reveal it.
     seal: Option<Seal>,
 }
@@ -101,6 +104,8 @@ pub enum ClusterAuthorityError {
     /// The Kubernetes Secret of standing join tokens cannot be used.
     #[error("[manager] join_tokens_secret cannot be used")]
     Secret(#[from] KubernetesError),
+    #[error("the pod's token cannot be checked")]
+    Review(#[source] KubernetesError),
 }
 
 impl Authority {
@@ -119,6 +124,7 @@ impl Authority {
                 lifetime: settings.manager.certificate_lifetime,
                 issues: settings.identity.files.is_none(),
                 standing: StandingTokens::open(settings)?,
+                pods: PodAdmission::of(settings),
                 seal: seal.transpose()?,
             }),
         };
@@ -285,6 +291,7 @@ impl Authority {
                 refresh
             ),
             self.shared.standing.follow(&shutdown),
+            self.publish_for_pods(&shutdown),
         );
     }
 
@@ -318,6 +325,27 @@ impl Authority {
         }
         let issued = self.issue(role.into(), id, &key).await?;
         tracing::info!(%id, %role, token = token.number(), "a process joined");
+        Ok(issued)
+    }
+
+    /// The same for a process that shows the service account token of its pod.
+    async fn join_pod(
+        &self,
+        token: &str,
+        id: &HostId,
+        role: Role,
+        request: &[u8],
+    ) -> Result<IssuedChain, ClusterAuthorityError> {
+        let key = issue::requested_key(request)?;
+        let pods = self
+            .shared
+            .pods
+            .as_ref()
+            .ok_or(AuthorityRefusal::OtherPod(role))?;
+        pods.check(token, id, role).await?;
+        self.change(None, |state| Ok(state.admit(id)?)).await?;
+        let issued = self.issue(role.into(), id, &key).await?;
+        tracing::info!(%id, %role, "a pod joined");
         Ok(issued)
     }
 

@@ -29,6 +29,7 @@ use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 use crate::tcp::TcpConnection;
 
+mod admission;
 mod caller;
 mod cluster_key;
 mod connections;
@@ -52,6 +53,7 @@ mod tests;
 mod tls;
 pub mod token;
 
+pub use admission::PublishedAuthorities;
 pub use cluster_key::{ClusterKey, ClusterKeyStore};
 pub use connector::{ConnectError, Connector};
 pub use join::JoinError;

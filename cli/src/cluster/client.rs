@@ -61,7 +61,7 @@ pub(crate) enum ClientError {
         cause: reqwest::Error,
     },
     #[error(
-        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup LINK, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN"
+        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN"
     )]
     NoLogin,
     #[error("{0}")]

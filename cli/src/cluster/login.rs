@@ -31,8 +31,9 @@ pub(crate) struct LoginArgs {
     /// The account; with --setup, the one to create
     #[arg(long, default_value = "admin")]
     user: String,
-    /// Create the first administrator with the link that the manager printed
-    #[arg(long, value_name = "LINK")]
+    /// Create the first administrator with the link that the manager printed [default: read from standard input before
+    /// the password, which keeps it out of the process list]
+    #[arg(long, value_name = "LINK", num_args = 0..=1, default_missing_value = "-")]
     setup: Option<String>,
     /// Read an API token instead of a password, as users of single sign-on must
     #[arg(long, conflicts_with_all = ["user", "setup"])]
@@ -48,7 +49,14 @@ impl LoginArgs {
     }
 
     async fn log_in(self) -> Result<ExitCode, ClientError> {
-        let link = self.setup.as_deref().map(parse_link).transpose()?;
+        let link = match self.setup.as_deref() {
+            Some("-") => Some(read_password("The link that the manager printed")?),
+            given => given.map(Secret::new),
+        };
+        let link = link
+            .as_ref()
+            .map(|it| parse_link(it.reveal().trim()))
+            .transpose()?;
         let link_manager = link.map(|(manager, _)| manager);
         let manager = self
             .manager

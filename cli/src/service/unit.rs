@@ -57,8 +57,9 @@ impl SystemdUnit {
     /// The link that a manager without accounts has printed.
     pub(super) fn setup_link(&self) -> Option<Secret> {
         let log = self.log("all").ok()?;
-        let (_, rest) = log.split_once("darner login --setup '")?;
-        Some(Secret::new(rest.split_once('\'')?.0.to_owned()))
+        log.split_whitespace()
+            .rfind(|it| it.contains("/setup#"))
+            .map(Secret::new)
     }
 
     async fn wait_until_ready(&self, admin: SocketAddr, manager: Option<&str>) -> Result<()> {

@@ -70,7 +70,7 @@ fn next_steps(
     let api = url("api", settings.manager.api_certificate.is_some(), bound).unwrap_or_default();
     let (login, console) = match &setup_link {
         Some(link) => (
-            "darner login --setup LINK, with the link below".to_owned(),
+            "darner login --setup, with the link below".to_owned(),
             format!(
                 "Open the console, and create its first account:\n  {}",
                 link.reveal()

@@ -42,10 +42,7 @@ pub fn run_json(scene: &Scene, arguments: &[&str]) -> Result<Value> {
 /// The setup link that a manager prints at its first start.
 pub fn setup_link(manager: &Darner) -> Result<String> {
     let output = manager.output();
-    let link = output.lines().find_map(|line| {
-        let (_, link) = line.split_once("darner login --setup '")?;
-        link.strip_suffix('\'')
-    });
+    let link = output.split_whitespace().find(|it| it.contains("/setup#"));
     link.map(str::to_owned).context("no link was printed")
 }
 
@@ -54,8 +51,8 @@ pub fn set_up(scene: &Scene, manager: &Darner) -> Result<()> {
     let link = setup_link(manager)?;
     let output = run_darner(
         scene,
-        &["login", "--user", NAME, "--setup", &link],
-        PASSWORD,
+        &["login", "--user", NAME, "--setup"],
+        &format!("{link}\n{PASSWORD}"),
     )?;
     ensure!(output.status.success(), "{output:?}");
     Ok(())

@@ -30,7 +30,8 @@ impl JoinAddress {
         let url = self.url();
         // Shells take the brackets of an IPv6 address for a pattern.
         let quote = if url.contains('[') { "'" } else { "" };
-        format!("darner join {quote}{url}{quote} {token}")
+        // `echo` is part of the shell, so no process list shows the token.
+        format!("echo {token} | darner join {quote}{url}{quote}")
     }
 
     /// The host may have got its address after the manager's start, so a wildcard is resolved each time.

@@ -70,25 +70,30 @@ impl Service for AuthorityService {
         }
         let role: Role = request.role().try_into()?;
         let id: HostId = request.id.parse()?;
-        let token: JoinToken = request
-            .token
-            .parse()
-            .map_err(|_| Status::invalid_argument("token: is not a join token"))?;
+        let token = request.token.parse::<JoinToken>().ok();
+        let number = token.as_ref().map(JoinToken::number);
         let key = MemberKey {
             role,
             id: id.clone(),
         };
         if self.members.with_state(|membership| membership.has(&key)) {
-            tracing::warn!(%id, %role, token = token.number(), "a process was refused: its id belongs to a live member");
+            tracing::warn!(%id, %role, token = number, "a process was refused: its id belongs to a live member");
             return Err(Status::unavailable(format!(
                 "{role} {id} is a live member already: give this one another [node] id, or wait until the other one has left"
             )));
         }
-        let issued = authority.join(&token, &id, role, &request.request).await;
+        let issued = match &token {
+            Some(token) => authority.join(token, &id, role, &request.request).await,
+            None => {
+                authority
+                    .join_pod(&request.token, &id, role, &request.request)
+                    .await
+            }
+        };
         match issued {
             Ok(issued) => Ok(Response::new(wire(issued))),
             Err(error) => {
-                tracing::warn!(%id, %role, token = token.number(), %error, "a process was refused");
+                tracing::warn!(%id, %role, token = number, %error, "a process was refused");
                 Err(status(&error))
             }
         }
@@ -139,9 +144,9 @@ fn status(error: &ClusterAuthorityError) -> Status {
             Status::unavailable(message)
         }
         ClusterAuthorityError::Issue(_) => Status::invalid_argument(message),
-        ClusterAuthorityError::Database(_) | ClusterAuthorityError::Busy => {
-            Status::unavailable(message)
-        }
+        ClusterAuthorityError::Database(_)
+        | ClusterAuthorityError::Busy
+        | ClusterAuthorityError::Review(_) => Status::unavailable(message),
         ClusterAuthorityError::Damaged(_)
         | ClusterAuthorityError::Tokens { .. }
         | ClusterAuthorityError::Secret(_)

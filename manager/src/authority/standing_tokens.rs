@@ -4,11 +4,13 @@
 //! A line of the file is `darner-join.<role>.<16 hexadecimal digits>.<32 or more hexadecimal digits>`. These tokens do not
 //! admit a revoked node.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use darner_proto::id::Role;
 use darner_service::identity::token::JoinToken;
+use darner_service::secret::Secret;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
@@ -31,6 +33,8 @@ const ROLES: [Role; 3] = [Role::Mirror, Role::Seed, Role::Scheduler];
 pub(super) struct StandingTokens {
     file: Option<PathBuf>,
     secret: Option<KubernetesSecret>,
+    /// With the mirrors' DaemonSet.
+    retired: Option<(KubernetesSecret, String)>,
     known: Mutex<ReadTokens>,
     /// When the sources were last read. Locked during a read.
     last_read: tokio::sync::Mutex<Option<Instant>>,
@@ -41,6 +45,7 @@ pub(super) struct StandingTokens {
 struct ReadTokens {
     of_file: Vec<JoinToken>,
     of_secret: Vec<JoinToken>,
+    of_retired: Vec<JoinToken>,
 }
 
 impl StandingTokens {
@@ -49,7 +54,12 @@ impl StandingTokens {
         let manager = &settings.manager;
         let secret = manager.join_tokens_secret.as_ref();
         let api = || KubernetesApi::of(&settings.gossip);
+        let retired = manager
+            .retired_tokens_secret
+            .as_ref()
+            .map(|name| KubernetesSecret::new(api(), name));
         let standing = Self {
+            retired: retired.zip(settings.kubernetes.mirror_daemon_set.clone()),
             file: manager.join_tokens_file.clone(),
             secret: secret.map(|name| KubernetesSecret::new(api(), name)),
             known: Mutex::default(),
@@ -61,7 +71,7 @@ impl StandingTokens {
 
     /// Whether a file or Secret is configured.
     pub(super) fn is_set(&self) -> bool {
-        self.file.is_some() || self.secret.is_some()
+        self.file.is_some() || self.secret.is_some() || self.retired.is_some()
     }
 
     /// Finds a token by its number, and reads the sources again if it is unknown.
@@ -78,7 +88,11 @@ impl StandingTokens {
 
     fn find(&self, number: &str) -> Option<JoinToken> {
         let known = self.known();
-        let mut tokens = known.of_file.iter().chain(&known.of_secret);
+        let mut tokens = known
+            .of_file
+            .iter()
+            .chain(&known.of_secret)
+            .chain(&known.of_retired);
         tokens.find(|token| token.number() == number).cloned()
     }
 
@@ -93,6 +107,10 @@ impl StandingTokens {
         if let Some(secret) = &self.secret {
             let read = read_secret(secret).await?;
             self.known().of_secret = read;
+        }
+        if let Some((secret, daemon_set)) = &self.retired {
+            let read = tokens_in(secret, secret.until_rolled_out(daemon_set).await?)?;
+            self.known().of_retired = read;
         }
         of_file
     }
@@ -152,6 +170,13 @@ async fn read_secret(secret: &KubernetesSecret) -> Result<Vec<JoinToken>, Kubern
     let held = secret
         .with(&roles.each_ref().map(String::as_str), make)
         .await?;
+    tokens_in(secret, held)
+}
+
+fn tokens_in(
+    secret: &KubernetesSecret,
+    held: BTreeMap<String, Secret>,
+) -> Result<Vec<JoinToken>, KubernetesError> {
     let mut tokens = Vec::new();
     for (key, text) in held {
         let list = JoinToken::parse_list(text.reveal());

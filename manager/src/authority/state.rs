@@ -90,6 +90,10 @@ pub enum AuthorityRefusal {
     /// The token is for another role.
     #[error("this join token is for a {0}")]
     Role(Role),
+    #[error("this token is neither a join token, nor the valid token of a {0}'s pod")]
+    OtherPod(Role),
+    #[error("this pod may join only as {0}; leave [node] id as the chart sets it")]
+    OtherId(String),
     /// The certificate to renew was revoked.
     #[error("this certificate was revoked; join again with a new token")]
     Revoked,
@@ -212,7 +216,7 @@ impl AuthorityState {
         Ok(())
     }
 
-    /// Lets node `id` join with a standing token.
+    /// Lets node `id` join with a standing token, or with that of its pod.
     ///
     /// # Errors
     /// Its certificates were revoked. The age of a standing token is not known, so it takes a new

@@ -85,7 +85,7 @@ pub(crate) async fn log_in(
             let why = if accounts::any(&api.database).await? {
                 "the name or the password is wrong"
             } else {
-                "no account exists yet: open the link that Darner printed at its start, or run darner login --setup LINK"
+                "no account exists yet: open the link that Darner printed at its start, or run darner login --setup"
             };
             Err(Problem::new(StatusCode::UNAUTHORIZED, why))
         }

@@ -14,10 +14,12 @@ use kube::client::{ClientBuilder, DynBody};
 use kube::{Api, Client, Config, Resource};
 use tower::util::MapResponseLayer;
 
+mod config_map;
 mod cordon;
 mod daemon_set;
 mod endpoint_slices;
 mod events;
+mod pod_tokens;
 mod secret;
 mod test_pods;
 #[cfg(test)]
@@ -26,10 +28,12 @@ mod testing;
 mod tests;
 mod topology;
 
+pub use config_map::AuthorityConfigMap;
 pub use cordon::NodeCordon;
 pub use daemon_set::DaemonSet;
 pub use endpoint_slices::KubernetesService;
 pub use events::{KubernetesEvent, NodeEvents, node_reference, node_status};
+pub use pod_tokens::PodTokens;
 pub use secret::{KubernetesSecret, cluster_key_store};
 pub use test_pods::{TestProgress, test_progress};
 pub use topology::add_topology_labels;

@@ -12,6 +12,7 @@ use darner_service::telemetry::with_causes;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use k8s_openapi::ByteString;
+use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Secret as SecretObject;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
@@ -80,6 +81,45 @@ impl KubernetesSecret {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Reads the Secret, but empties it once no pod of the DaemonSet mounts it any more.
+    ///
+    /// # Errors
+    /// A request failed.
+    pub async fn until_rolled_out(
+        &self,
+        daemon_set: &str,
+    ) -> Result<BTreeMap<String, Secret>, KubernetesError> {
+        let (_, held) = self.read().await?;
+        if held.is_empty() {
+            return Ok(held);
+        }
+        let (sets, set) = self.api.locate::<DaemonSet>(daemon_set)?;
+        let set = call("get daemonsets", sets.get(set)).await?;
+        let (secrets, name) = self.api.locate::<SecretObject>(&self.name)?;
+        let is_rolled_out = set.status.is_some_and(|it| {
+            it.observed_generation == set.metadata.generation
+                && it.updated_number_scheduled.unwrap_or(0) >= it.desired_number_scheduled
+        });
+        let volumes = set.spec.and_then(|it| it.template.spec?.volumes);
+        let mut mounted = volumes
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it.secret?.secret_name);
+        if !is_rolled_out || mounted.any(|it| it == name) {
+            return Ok(held);
+        }
+        let (options, empty) = (
+            PatchParams::default(),
+            Patch::Merge(json!({ "data": null })),
+        );
+        call(PERMISSION, secrets.patch(name, &options, &empty)).await?;
+        tracing::info!(
+            secret = self.name,
+            "emptied a Kubernetes Secret that no pod needs any more"
+        );
+        Ok(BTreeMap::new())
     }
 
     /// The version of the Secret, `None` if it does not exist, and its data.

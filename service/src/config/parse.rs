@@ -217,6 +217,14 @@ pub(super) fn kubernetes_stateful_set(item: &SettingItem) -> Result<String, Stri
     kubernetes_name(item, "a StatefulSet such as \"darner/darner-seed\"")
 }
 
+pub(super) fn kubernetes_deployment(item: &SettingItem) -> Result<String, String> {
+    kubernetes_name(item, "a Deployment such as \"darner/darner-scheduler\"")
+}
+
+pub(super) fn kubernetes_config_map(item: &SettingItem) -> Result<String, String> {
+    kubernetes_name(item, "a ConfigMap such as \"darner/darner-ca\"")
+}
+
 /// `name` or `namespace/name` of a Kubernetes Secret.
 pub(super) fn kubernetes_secret(item: &SettingItem) -> Result<String, String> {
     kubernetes_name(

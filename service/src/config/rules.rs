@@ -96,6 +96,7 @@ fn one_identity(settings: &Settings, reader: &SettingsReader) {
         (identity.insecure, "insecure"),
         (identity.files.is_some(), "certificate"),
         (identity.token_file.is_some(), "token_file"),
+        (identity.pod_token_file.is_some(), "pod_token_file"),
         (
             identity.cluster_key.is_some() && identity.cluster_key_secret.is_some(),
             "cluster_key_secret",
@@ -248,7 +249,13 @@ fn can_join(member: Role, settings: &Settings, reader: &SettingsReader) {
             Ok(_) => Ok(()),
             Err(error) => Err(format!("{} {error}", path.display())),
         },
-        None => Err("is missing".to_owned()),
+        None if settings.identity.pod_token_file.is_none() => Err("is missing".to_owned()),
+        None if settings.identity.ca.is_none() && settings.kubernetes.ca_config_map.is_none() => {
+            let message =
+                "needs [kubernetes] ca_config_map or [identity] ca, to verify the manager";
+            return reader.fault_of("identity.pod_token_file", message.to_owned());
+        }
+        None => Ok(()),
     };
     if let Some(Err(why)) = settings.identity.ca.as_deref().map(authorities_in) {
         reader.fault_of("identity.ca", why);

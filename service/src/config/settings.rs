@@ -113,9 +113,9 @@ settings! {
         first_byte_timeout: Duration = time(parse::nonzero_duration).or("10s"),
         /// Concurrent requests; more wait. Responses sent from files do not count.
         max_requests: usize = number(1..=65_536).or(MAX_REQUESTS),
-        /// Serves TLS with a CA generated in `registry-tls` in `data_dir`. `darner setup --tls` makes runtimes trust
-        /// it. Loopback also accepts plain HTTP.
-        tls: bool = boolean().or(false),
+        /// Serves TLS with a CA generated in `registry-tls` in `data_dir`, which `darner setup` makes runtimes trust. Loopback
+        /// also accepts plain HTTP. Default: true if `listen` is loopback.
+        tls: bool = boolean().or_else(|_| listen.as_ref().map(|it| it.ip().is_loopback())),
         /// Registries whose users may log in at the mirror, as Podman, CRI-O, Skopeo and Buildah do. `/v2/` then
         /// requires a token, which may be anonymous. Needs `tls` unless `listen` is loopback.
         logins: Vec<RegistryName> = value(List, parse::names).or_empty(),
@@ -247,6 +247,9 @@ settings! {
         /// `scheduler`. Deleting a key revokes and replaces its token within 5 seconds. RBAC: get, create and patch
         /// `secrets`.
         join_tokens_secret: Option<String> = value(Text, parse::kubernetes_secret).optional(),
+        /// Such a Secret that the manager empties once no pod of `[kubernetes] mirror_daemon_set` mounts it. Its tokens
+        /// are valid until then.
+        retired_tokens_secret: Option<String> = value(Text, parse::kubernetes_secret).optional(),
         /// At least 12 characters. Only a manager without accounts uses it, to create `admin` instead of printing a
         /// setup link.
         admin_password as admin_password_file: Option<Secret> = value(Path, parse::secret).optional(),
@@ -273,6 +276,11 @@ settings! {
         mirror_daemon_set: Option<String> = value(Text, parse::kubernetes_daemon_set).optional(),
         /// Manager: the same for seeds.
         seed_stateful_set: Option<String> = value(Text, parse::kubernetes_stateful_set).optional(),
+        /// Manager: the schedulers' Deployment.
+        scheduler_deployment: Option<String> = value(Text, parse::kubernetes_deployment).optional(),
+        /// ConfigMap, `[namespace/]name`, in which the manager publishes the CA certificates. It then admits the pods of
+        /// those three workloads by their service account tokens.
+        ca_config_map: Option<String> = value(Text, parse::kubernetes_config_map).optional(),
         /// Manager: the mirrors' image. `darner images --outage` warns if new nodes need its registry.
         mirror_image: Option<ImageName> = value(Text, parse::named).optional(),
         /// Manager: namespaces allowed for jobs' pre-pull pods. The first is the default.
@@ -379,6 +387,9 @@ settings! {
         insecure: bool = boolean().or(false),
         /// Join token for the first certificate, from `darner manager token create`.
         token_file: Option<PathBuf> = path().optional(),
+        /// Alternatively a pod's service account token with the audience `darner`. It goes only to a manager of
+        /// `[kubernetes] ca_config_map` or `ca`.
+        pod_token_file: Option<PathBuf> = path().optional(),
         /// A certificate that the operator provides and renews.
         files: Option<IdentityFiles> = group(identity_files),
         /// The same key as [`IdentityFiles::ca`], which a joining process uses without the other two.

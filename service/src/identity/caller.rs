@@ -7,6 +7,14 @@ use super::peer::{Peer, PeerRole};
 use super::stream::PeerCaller;
 
 impl PeerCaller {
+    /// The scheme by which a client without a certificate has sent the request with these extensions.
+    pub fn scheme_of(extensions: &http::Extensions) -> &'static str {
+        match extensions.get() {
+            Some(Self::Anonymous) => "https",
+            _ => "http",
+        }
+    }
+
     /// The peer that sent `request`; unauthenticated if it came over no connection of ours.
     pub fn of<T>(request: &Request<T>) -> Self {
         let caller = request.extensions().get::<Self>();

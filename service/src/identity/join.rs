@@ -4,7 +4,8 @@
 //! A joining process knows only its token. First it asks the server at the manager's address for the
 //! authorities; an HMAC with the hash of the token proves that the reply comes from the manager. Then
 //! it sends the whole token, over TLS, to a manager with a certificate of these authorities. With
-//! `[identity] ca` the first step is skipped.
+//! `[identity] ca` the first step is skipped. A pod shows its service account token instead, and takes the authorities from
+//! Kubernetes.
 //!
 //! A process whose certificate is refused, because it was revoked or the manager has new authorities,
 //! joins again with the token file. So does one whose stored certificate is damaged or outside its validity; the
@@ -30,6 +31,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use super::admission::{Admission, PublishedAuthorities};
 use super::issued::{
     IdentityPaths, IssueError, IssueFuture, IssuedChain, Issuer, finish, pem_of, write,
 };
@@ -50,7 +52,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The token file holds no usable token.
-    #[error("[identity] token_file {path} {source}")]
+    #[error("the token file {path} {source}")]
     Token {
         path: PathBuf,
         #[source]
@@ -88,6 +90,7 @@ pub(super) struct ManagerSource {
     files: IdentityPaths,
     /// One key for all attempts, so that a lost response does not use up the token.
     request: (rcgen::KeyPair, Vec<u8>),
+    pub(super) published: Option<Arc<dyn PublishedAuthorities>>,
 }
 
 impl ManagerSource {
@@ -107,6 +110,7 @@ impl ManagerSource {
             manager: manager.clone(),
             role,
             files,
+            published: None,
         })
     }
 
@@ -162,6 +166,7 @@ impl ManagerSource {
                 settings: self.settings.clone(),
                 role: self.role,
                 manager: self.manager.clone(),
+                published: self.published.clone(),
             };
             identity.maintain(Arc::new(renewing), Some(self.files.clone()), shutdown);
             Ok(())
@@ -196,7 +201,12 @@ impl ManagerSource {
     }
 
     fn joining(&self) -> Result<ClusterJoin, IdentityError> {
-        ClusterJoin::new(&self.settings, self.role, &self.manager)
+        ClusterJoin::new(
+            &self.settings,
+            self.role,
+            &self.manager,
+            self.published.clone(),
+        )
     }
 }
 
@@ -204,6 +214,11 @@ fn token_remedy(role: Role, settings: &Settings) -> String {
     let create = format!("darner token join create --role {role}");
     match &settings.identity.token_file {
         Some(path) => format!("write a new token ({create}) to {}", path.display()),
+        None if settings.identity.pod_token_file.is_some() => {
+            format!(
+                "see the manager's log; a revoked node needs a new token ({create}) in [identity] token_file"
+            )
+        }
         None => format!("stop this process, and run darner join with a new token ({create})"),
     }
 }
@@ -228,7 +243,7 @@ fn unusable(files: &IdentityPaths, source: MaterialError) -> IdentityError {
 
 struct ClusterJoin {
     manager: Endpoint,
-    token: JoinToken,
+    admission: Admission,
     /// The authorities from `[identity] ca`, if set.
     known: Option<Trust>,
     id: HostId,
@@ -236,9 +251,13 @@ struct ClusterJoin {
 }
 
 impl ClusterJoin {
-    fn new(settings: &Settings, role: Role, manager: &str) -> Result<Self, IdentityError> {
-        let path = settings.identity.token_file.as_ref();
-        let path = path.ok_or(IdentityError::None)?;
+    fn new(
+        settings: &Settings,
+        role: Role,
+        manager: &str,
+        published: Option<Arc<dyn PublishedAuthorities>>,
+    ) -> Result<Self, IdentityError> {
+        let admission = Admission::read(&settings.identity, role, published)?;
         let known = settings.identity.ca.as_ref().map(|path| {
             let pem = material::read(path)?;
             files::authorities(&pem)
@@ -253,10 +272,7 @@ impl ClusterJoin {
             manager: Endpoint::from_shared(manager.to_owned())
                 .map_err(|_| IdentityError::Join(JoinError::Address(manager.to_owned())))?
                 .timeout(ANSWER_TIMEOUT),
-            token: JoinToken::read(path, role).map_err(|source| {
-                let path = path.clone();
-                IdentityError::Join(JoinError::Token { path, source })
-            })?,
+            admission,
             known,
             id: settings.node.id.clone(),
             role,
@@ -298,9 +314,16 @@ impl ClusterJoin {
     }
 
     async fn trust(&self) -> Result<Trust, JoinError> {
-        match &self.known {
-            Some(trust) => Ok(trust.clone()),
-            None => self.authorities().await,
+        match (&self.known, &self.admission) {
+            (Some(trust), _) => Ok(trust.clone()),
+            (None, Admission::Token(token)) => self.authorities(token).await,
+            (None, Admission::Pod(_, Some(published))) => {
+                let pem = published.read().await.map_err(JoinError::Unreachable)?;
+                files::authorities(&pem).map_err(JoinError::Unusable)
+            }
+            (None, Admission::Pod(_, None)) => Err(JoinError::Unreachable(
+                "its CA certificate is not known".to_owned(),
+            )),
         }
     }
 
@@ -309,7 +332,7 @@ impl ClusterJoin {
         let channel = self.channel(Some(roots)).await?;
         let request = wire::JoinRequest {
             protocol: PROTOCOL,
-            token: self.token.reveal(),
+            token: self.admission.reveal(),
             id: self.id.to_string(),
             role: wire::Role::from(self.role).into(),
             request: request.to_vec().into(),
@@ -318,20 +341,20 @@ impl ClusterJoin {
         parse(issued.map_err(refused)?.into_inner()).map_err(JoinError::Unreachable)
     }
 
-    async fn authorities(&self) -> Result<Trust, JoinError> {
+    async fn authorities(&self, token: &JoinToken) -> Result<Trust, JoinError> {
         let mut nonce = vec![0; 32];
         aws_lc_rs::rand::fill(&mut nonce)
             .map_err(|_| JoinError::Unreachable("the system gives no random numbers".to_owned()))?;
         let channel = self.channel(None).await?;
         let request = wire::ProveRequest {
-            token: self.token.number().to_owned(),
+            token: token.number().to_owned(),
             nonce: nonce.clone().into(),
         };
         let reply = AuthorityClient::new(channel).prove(request).await;
         let reply = reply.map_err(refused)?.into_inner();
         let authorities = trust::authorities(reply.authorities)
             .map_err(|invalid| JoinError::Unreachable(invalid.to_string()))?;
-        if token::is_proved(&self.token.hash(), &nonce, &authorities, &reply.proof) {
+        if token::is_proved(&token.hash(), &nonce, &authorities, &reply.proof) {
             Ok(Trust {
                 authorities,
                 ..Trust::default()
@@ -421,6 +444,7 @@ struct ManagerIssuer {
     settings: Settings,
     role: Role,
     manager: String,
+    published: Option<Arc<dyn PublishedAuthorities>>,
 }
 
 impl Issuer for ManagerIssuer {
@@ -451,7 +475,12 @@ impl ManagerIssuer {
 
     /// Joins with the token that is in the file now.
     async fn join(&self, request: &[u8]) -> Result<IssuedChain, String> {
-        let joined = match ClusterJoin::new(&self.settings, self.role, &self.manager) {
+        let joined = match ClusterJoin::new(
+            &self.settings,
+            self.role,
+            &self.manager,
+            self.published.clone(),
+        ) {
             Ok(joining) => joining.attempt(request).await.map_err(IdentityError::Join),
             Err(error) => Err(error),
         };

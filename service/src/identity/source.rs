@@ -16,7 +16,9 @@ use tokio::time::{sleep, timeout};
 use super::cluster_key::{ClusterKey, ClusterKeyStore, StoredClusterKey};
 use super::issued::Issuer;
 use super::join::{JoinError, ManagerSource};
-use super::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity, files, signer};
+use super::{
+    IdentityError, IdentityMetrics, PeerRole, ProcessIdentity, PublishedAuthorities, files, signer,
+};
 use crate::backoff::Pauses;
 use crate::config::is_temporary;
 use crate::health::ProcessHealth;
@@ -83,6 +85,18 @@ impl CertificateSource {
             id: id.clone(),
             data_dir: settings.data_dir.clone(),
         })
+    }
+
+    /// Tells a pod where it finds the CA certificates of its manager.
+    #[must_use]
+    pub fn with_published(
+        mut self,
+        authorities: Option<impl PublishedAuthorities + 'static>,
+    ) -> Self {
+        if let (SourceKind::Manager(manager), Some(authorities)) = (&mut self.kind, authorities) {
+            manager.published = Some(Arc::new(authorities));
+        }
+        self
     }
 
     /// Returns the identity once it has a certificate. That is renewed until the process drains.

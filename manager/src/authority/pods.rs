@@ -1,0 +1,87 @@
+//! Admits the chart's pods by their service account tokens, and publishes the CA certificates with which they verify this manager.
+
+use std::time::Duration;
+
+use darner_proto::id::{HostId, Role};
+use darner_service::identity::issued::pem_of;
+use darner_service::settings::Settings;
+use darner_service::shutdown::ProcessShutdown;
+use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{AuthorityConfigMap, PodTokens};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use super::state::AuthorityRefusal;
+use super::{Authority, ClusterAuthorityError};
+
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
+/// Any client may send a token, and each costs the API server a request. Further ones wait.
+const MAX_REVIEWS: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct PodAdmission {
+    tokens: PodTokens,
+    authorities: AuthorityConfigMap,
+    reviews: Semaphore,
+}
+
+impl PodAdmission {
+    pub(super) fn of(settings: &Settings) -> Option<Self> {
+        Some(Self {
+            tokens: PodTokens::of(settings)?,
+            authorities: AuthorityConfigMap::of(settings)?,
+            reviews: Semaphore::new(MAX_REVIEWS),
+        })
+    }
+
+    pub(super) async fn check(
+        &self,
+        token: &str,
+        id: &HostId,
+        role: Role,
+    ) -> Result<(), ClusterAuthorityError> {
+        let _permit = self.reviews.acquire().await;
+        match self
+            .tokens
+            .id_of(token, role)
+            .await
+            .map_err(ClusterAuthorityError::Review)?
+        {
+            Some(own) if own.parse().is_ok_and(|it: HostId| it == *id) => Ok(()),
+            Some(own) => Err(AuthorityRefusal::OtherId(own).into()),
+            None => Err(AuthorityRefusal::OtherPod(role).into()),
+        }
+    }
+}
+
+impl Authority {
+    /// Runs until the process drains. Other tools may empty the ConfigMap, so it is compared each time.
+    pub(super) async fn publish_for_pods(&self, shutdown: &ProcessShutdown) {
+        let Some(pods) = self.shared.pods.as_ref().filter(|_| self.shared.issues) else {
+            return;
+        };
+        let mut last_error = None;
+        loop {
+            // Another task logs a failing database.
+            if let Ok(trust) = self.trust().await {
+                let error = pods
+                    .authorities
+                    .publish(&pem_of(&trust.authorities))
+                    .await
+                    .err()
+                    .map(|it| with_causes(&it));
+                if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                    tracing::error!(
+                        error,
+                        "the CA certificates cannot be published, so new pods may not join"
+                    );
+                }
+                last_error = error;
+            }
+            tokio::select! {
+                () = sleep(PUBLISH_INTERVAL) => {}
+                () = shutdown.draining() => return,
+            }
+        }
+    }
+}
