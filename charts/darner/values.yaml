@@ -66,9 +66,9 @@ tagsOnlyFromSeeds: false
 proxy: {}
 
 identity:
-  # The manager issues each process a certificate in exchange for its role's join token. The tokens are in this Secret,
-  # under the keys `scheduler`, `seed` and `mirror`. The manager generates those that are missing, and reads the
-  # Secret again while it runs. Empty: <release>-tokens.
+  # The manager issues each pod a certificate in exchange for its service account token. Hosts outside the cluster may
+  # join with the standing tokens in this Secret, under the keys `scheduler`, `seed` and `mirror`. The manager generates
+  # those that are missing, and reads the Secret again while it runs. Empty: there are none.
   tokensSecret: ""
   # Processes use plain text and do not authenticate each other. Only for a trusted network.
   insecure: false

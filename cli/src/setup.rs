@@ -16,6 +16,7 @@ use darner_setup::{
 };
 
 pub(crate) mod authorities;
+mod mirror_authority;
 pub(crate) mod mirror_upstreams;
 mod node;
 pub(crate) mod test_pull;
@@ -29,6 +30,7 @@ const WOULD_CHANGE: u8 = 6;
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
+    group = clap::ArgGroup::new("registries").multiple(true),
     // Only the chart's pods run them.
     mut_subcommands(|command| command.hide(true)),
     after_help = "Exit status: 0 done or nothing to do, 1 failed and everything as before, or a runtime was \
@@ -43,20 +45,25 @@ pub(crate) struct SetupArgs {
     /// URL of the mirror
     #[arg(long, value_name = "URL", default_value = crate::mirror_connection::LOCAL_MIRROR, value_parser = mirror_url)]
     mirror: String,
-    /// Use TLS between the runtimes and the mirror, and trust only the mirror's own CA: for
-    /// hosts where an untrusted program could take over the mirror's port. Needs `[registry] tls =
-    /// true` in the mirror's settings
+    /// Fail if the mirror has no CA certificate yet. Without this flag, runtimes then use plain HTTP
     #[arg(long)]
     tls: bool,
-    /// The CA certificate of the mirror [default:
-    /// /var/lib/darner/registry-tls/authority.pem]
-    #[arg(long, value_name = "FILE", requires = "tls")]
+    /// Use plain HTTP, although a program that takes the mirror's port would get the runtimes' credentials
+    #[arg(long, conflicts_with_all = ["tls", "ca"])]
+    no_tls: bool,
+    /// The CA certificate of the mirror [default: /var/lib/darner/registry-tls/authority.pem, or else that of the
+    /// running mirror]
+    #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// A registry to set up in addition to the defaults; may be repeated
-    #[arg(long, value_name = "HOST", value_parser = registry)]
+    #[arg(long, value_name = "HOST", value_parser = registry, group = "registries")]
     registry: Vec<RegistryName>,
+    /// Like --registry, for one that shows every account the same image under a tag. Docker, Podman and CRI-O then let the
+    /// mirror resolve its tags, although they send it no credentials
+    #[arg(long, value_name = "HOST", value_parser = registry, group = "registries")]
+    same_for_all: Vec<RegistryName>,
     /// Set up only the registries given with --registry
-    #[arg(long, requires = "registry")]
+    #[arg(long, requires = "registries")]
     only: bool,
     /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same hosts;
     /// `darner teardown` removes it again
@@ -124,18 +131,30 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     let fast_unpack_for_docker =
         args.fast_unpack && args.run.runtime.contains(&RuntimeChoice::Docker);
     let session = args.run.session();
-    let ca = args.tls.then(|| session.authority(args.ca.as_deref()));
+    let found = match &args.ca {
+        None if !args.no_tls => mirror_authority::find(&session, &args.mirror).await,
+        _ => None,
+    };
+    let is_needed = args.tls || args.ca.is_some();
+    let ca = found
+        .map(Ok)
+        .or_else(|| is_needed.then(|| session.authority(args.ca.as_deref())));
+    let mut registries = args.registry;
+    registries.retain(|it| !args.same_for_all.contains(it));
+    registries.extend_from_slice(&args.same_for_all);
     let ca = match ca.transpose() {
         Ok(ca) => ca,
         Err(error) => return print_report(output, Err(error)),
     };
     let mut options = SetupOptions {
         mirror: match ca {
-            Some(_) => args.mirror.replacen("http://", "https://", 1),
+            Some(_) => mirror_authority::secured(&args.mirror),
             None => args.mirror,
         },
         ca,
-        registries: args.registry,
+        wants_plain_http: args.no_tls,
+        registries,
+        same_for_all: args.same_for_all,
         only: args.only,
         adopt: if args.adopt {
             Adoption::All
@@ -178,7 +197,7 @@ fn registry(text: &str) -> Result<RegistryName, Invalid> {
     text.parse()
 }
 
-/// Accepts `http://host:port` and, for use with `--tls`, `https://host:port`.
+/// Accepts `http://host:port` and `https://host:port`, which mean the same.
 fn mirror_url(text: &str) -> Result<String, Invalid> {
     match text.strip_prefix("https://") {
         Some(rest) => darner_setup::mirror_url(&format!("http://{rest}")),

@@ -230,6 +230,7 @@ scheduler.addresses: { format: urlWithoutPath }
 manager.address: { format: urlWithoutPath }
 manager.certificate_lifetime: { min: 10 }
 manager.join_tokens_secret: { format: object, value: identity.tokensSecret }
+manager.retired_tokens_secret: { format: object, value: fullnameOverride or the release's name }
 oidc.issuer: { format: secureUrl }
 oidc.client_id: { format: oidcName }
 oidc.public_url: { format: secureUrlWithoutPath }
@@ -242,6 +243,8 @@ oidc.viewer_groups: { format: oidcName, items: 64 }
 kubernetes.node: { format: nodeName }
 kubernetes.mirror_daemon_set: { format: object, value: fullnameOverride or the release's name }
 kubernetes.seed_stateful_set: { format: object, value: fullnameOverride or the release's name }
+kubernetes.scheduler_deployment: { format: object, value: fullnameOverride or the release's name }
+kubernetes.ca_config_map: { format: object, value: fullnameOverride or the release's name }
 kubernetes.mirror_image: { format: image, value: image }
 kubernetes.unpack_namespaces: { format: namespace, value: unpack.namespaces }
 kubernetes.rollouts_account: { format: objectWithNamespace }

@@ -100,7 +100,12 @@ annotations: {{- toYaml . | nindent 2 }}
 {{ $own.name | default (printf "%s-%s" (include "darner.name" $root) (index . 1)) }}
 {{- end }}
 
-{{/* The Secret with what processes join by: join tokens, or the key of a cluster without a manager. */}}
+{{/* Not empty if the manager issues certificates to pods that show their service account tokens. */}}
+{{- define "darner.joinsWithPodTokens" -}}
+{{- if not (or .Values.identity.insecure .Values.withoutServers.enabled) }}true{{ end -}}
+{{- end }}
+
+{{/* The Secret with standing join tokens, or with the key of a cluster without a manager. */}}
 {{- define "darner.identitySecret" -}}
 {{- if .Values.withoutServers.enabled -}}
 {{ .Values.withoutServers.keySecret | default (printf "%s-cluster-key" (include "darner.name" .)) }}
@@ -113,7 +118,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- define "darner.makesSecret" -}}
 {{- $root := index . 0 -}}
 {{- if not $root.Values.identity.insecure -}}
-{{- if or (eq (index . 1) "manager") (and (eq (index . 1) "mirror") $root.Values.withoutServers.enabled (not $root.Values.withoutServers.keySecret)) -}}
+{{- if or (and (eq (index . 1) "manager") $root.Values.identity.tokensSecret) (and (eq (index . 1) "mirror") $root.Values.withoutServers.enabled (not $root.Values.withoutServers.keySecret)) -}}
 {{ include "darner.identitySecret" $root }}
 {{- end -}}
 {{- end -}}
@@ -127,6 +132,13 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" (list .) "verbs" (list "get" "patch")) -}}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "verbs" (list "create")) -}}
 {{- end -}}
+{{- if and (include "darner.joinsWithPodTokens" (index . 0)) (ne (index . 1) "controller") -}}
+{{- $verbs := eq (index . 1) "manager" | ternary (list "get" "patch") (list "get") -}}
+{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list (printf "%s-ca" (include "darner.name" (index . 0)))) "verbs" $verbs) -}}
+{{- if and (eq (index . 1) "manager") (not (include "darner.makesSecret" .)) -}}
+{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" (list (include "darner.identitySecret" (index . 0))) "verbs" $verbs) -}}
+{{- end -}}
+{{- end -}}
 {{- if and (has (index . 1) (list "mirror" "seed")) (include "darner.gossips" (index . 0)) $alone.endpointSlices -}}
 {{- $rules = append $rules (dict "apiGroups" (list "discovery.k8s.io") "resources" (list "endpointslices") "verbs" (list "list")) -}}
 {{- end -}}
@@ -137,7 +149,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- if eq (index . 1) "manager" -}}
 {{- $name := include "darner.name" (index . 0) -}}
 {{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets" "statefulsets") "resourceNames" (list (print $name "-mirror") (print $name "-seed")) "verbs" (list "get")) -}}
-{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "list" "watch")) -}}
+{{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "get" "list" "watch")) -}}
 {{- end -}}
 {{ with $rules }}{{ toJson . }}{{ end }}
 {{- end }}
@@ -170,6 +182,9 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- if or $checksRuntime (and $labels (eq $role "mirror")) $follows $untaints }}
 - { apiGroups: [""], resources: [events], verbs: [create] }
+{{- end }}
+{{- if and (eq $role "manager") (include "darner.joinsWithPodTokens" (index . 0)) }}
+- { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
 {{- end }}
 {{- if and (eq $role "manager") ($values.pullEvents).enabled }}
 - { apiGroups: [""], resources: [events], verbs: [watch] }

@@ -121,6 +121,7 @@ volumeMounts:
   {{- end }}
   {{- if and (eq $role "mirror") $values.containerd.configure }}
   - { name: node-authorities, mountPath: /run/darner-node, readOnly: true }
+  - { name: mirror-ca, mountPath: /run/darner-ca }
   {{- end }}
   {{- if and (eq $role "mirror") (include "darner.mountsNodeEtc" $root) }}
   - { name: node-dns, mountPath: /run/darner-dns/resolv.conf, readOnly: true }
@@ -162,11 +163,16 @@ seccompProfile: { type: RuntimeDefault }
 {{- $alone := $root.Values.withoutServers -}}
 - name: darner
   configMap: { name: {{ include "darner.name" $root }}-settings }
-{{- if and (ne $role "controller") (not $root.Values.identity.insecure) (not (include "darner.makesSecret" .)) }}
+{{- if and (include "darner.joinsWithPodTokens" $root) (not (has $role (list "controller" "manager"))) }}
+- name: darner-identity
+  projected:
+    sources:
+      - serviceAccountToken: { audience: darner, expirationSeconds: 3600, path: token }
+{{- else if and (eq $role "mirror") (not $root.Values.identity.insecure) $alone.keySecret }}
 - name: darner-identity
   secret:
-    secretName: {{ include "darner.identitySecret" $root | quote }}
-    items: [{{ $alone.enabled | ternary "{ key: cluster.key, path: cluster.key }" (printf "{ key: %s, path: token }" $role) }}]
+    secretName: {{ quote $alone.keySecret }}
+    items: [{ key: cluster.key, path: cluster.key }]
 {{- end }}
 {{- if has $role (list "seed" "mirror") }}
 # An operator creates this ConfigMap in an outage: docs/how-to/outages.md.

@@ -19,7 +19,10 @@ cluster_key_file = "/etc/darner-identity/cluster.key"
 cluster_key_secret = {{ include "darner.identitySecret" $root | quote }}
 {{- end }}
 {{- else if ne $role "manager" }}
-token_file = "/etc/darner-identity/token"
+pod_token_file = "/etc/darner-identity/token"
+
+[kubernetes]
+ca_config_map = "{{ $name }}-ca"
 {{- end }}
 {{- if not $alone.enabled }}
 
@@ -27,7 +30,7 @@ token_file = "/etc/darner-identity/token"
 {{- if eq $role "manager" }}
 listen = "[::]:7423"
 {{- if not $root.Values.identity.insecure }}
-join_tokens_secret = {{ include "darner.identitySecret" $root | quote }}
+{{ $root.Values.identity.tokensSecret | empty | ternary "retired" "join" }}_tokens_secret = {{ include "darner.identitySecret" $root | quote }}
 {{- end }}
 {{- if ($root.Values.console).tlsSecret }}
 api_listen = "[::]:7424"
@@ -90,6 +93,10 @@ pull_events = true
 {{- end }}
 mirror_daemon_set = "{{ $name }}-mirror"
 seed_stateful_set = "{{ $name }}-seed"
+{{- if include "darner.joinsWithPodTokens" $root }}
+scheduler_deployment = "{{ $name }}-scheduler"
+ca_config_map = "{{ $name }}-ca"
+{{- end }}
 {{- if ne $root.Values.image.pullPolicy "Never" }}
 mirror_image = {{ include "darner.image" $root | quote }}
 {{- end }}

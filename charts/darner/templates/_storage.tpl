@@ -20,7 +20,7 @@
 {{- end }}
 
 {{/* "volume"; "none" if the values want none; or "temporary" if the values say so, or the cluster had no volume to give at
-     the install. Only a storageClass in the values ends the latter, because the role then starts empty. */}}
+     the install, which a new manager refuses. Only a storageClass in the values ends the latter, because the role then starts empty. */}}
 {{- define "darner.storage" -}}
 {{- $root := index . 0 -}}
 {{- $role := index . 1 -}}
@@ -41,6 +41,8 @@ temporary
 volume
 {{- else if $installed -}}
 {{- fail (printf "this cluster has no default StorageClass: set %s.persistence.storageClass, or %s.persistence.enabled=false" $role $role) -}}
+{{- else if eq $role "manager" -}}
+{{- fail "this cluster has no default StorageClass for the manager's accounts, rules and imports. Set manager.persistence.storageClass=CLASS; or manager.persistence.temporary=true, which loses them with the pod; or withoutServers.enabled=true" -}}
 {{- else -}}
 temporary
 {{- end -}}

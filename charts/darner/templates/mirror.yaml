@@ -207,6 +207,9 @@ spec:
             {{- end }}
             - --authorities=/run/darner-node/authorities.json
             - --mirror=http://127.0.0.1:{{ $.Values.mirror.registryPort }}
+            {{- if ne (get (include "darner.dottedSettings" $.Values.mirror.settings | fromJson) "registry.tls") "false" }}
+            - --ca=/run/darner-ca/authority.pem
+            {{- end }}
           volumeMounts:
             # The init container's copy. The node's directories that may change while the pod runs are mounted over it.
             - { name: node-copy, mountPath: /host }
@@ -222,6 +225,7 @@ spec:
             {{- end }}
             - { name: node-certs-dir, mountPath: /host/certs.d }
             - { name: node-authorities, mountPath: /run/darner-node }
+            - { name: mirror-ca, mountPath: /run/darner-ca, readOnly: true }
         {{- end }}
         {{- end }}
         {{- if $fastUnpack }}
@@ -248,6 +252,8 @@ spec:
           hostPath: { path: {{ $links }}_trust-store/bundle, type: "" }
         {{- end }}
         {{- if .Values.mirror.containerd.configure }}
+        - name: mirror-ca
+          emptyDir: { medium: Memory, sizeLimit: 1Mi }
         - name: node-authorities
           emptyDir: { medium: Memory, sizeLimit: 16Mi }
         - name: node-copy

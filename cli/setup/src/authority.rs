@@ -17,7 +17,7 @@ const MAX_BYTES: u64 = 64 << 10;
 pub enum MirrorAuthorityError {
     /// The mirror has not created one, or has another data directory.
     #[error(
-        "nothing was changed: the mirror's CA certificate {path} cannot be read; set `[registry] tls = true` in its settings and start it again, or name the file with --ca: it is registry-tls/authority.pem in the mirror's data directory"
+        "nothing was changed: the mirror's CA certificate {path} cannot be read; start the mirror without `[registry] tls = false`, or name the file with --ca: it is registry-tls/authority.pem in the mirror's data directory"
     )]
     Absent {
         path: PathBuf,

@@ -14,7 +14,7 @@ use crate::journal::{JournalDirectory, SetupJournal};
 use crate::node_copy;
 use crate::plan::{CA_FILE, HostView};
 use crate::platform::{Platform, step_for_others};
-use crate::runtimes::{containerd, docker};
+use crate::runtimes::{containerd, containers, docker};
 use crate::session::JOURNAL;
 
 /// The files in which `darner setup` may have named the mirror, for a process that cannot read the
@@ -105,10 +105,12 @@ fn on_unusual_node(host: &HostRoot, mut bypass: NodeBypass) -> NodeBypass {
 /// Finds a file that `darner setup` wrote on this host and that no longer names the mirror. `named`
 /// collects the files that did, for a process that cannot read the journal.
 ///
+/// It also finds a copy of the mirror's CA certificate that differs from `authority`, the current one.
+///
 /// Files that were removed are restored first; `on_restore` gets the outcome.
 pub fn why_host_bypasses(
     host: &HostRoot,
-    mirror: &str,
+    (mirror, authority): (&str, Option<&str>),
     named: &mut BTreeSet<PathBuf>,
     on_restore: impl FnOnce(Result<Vec<PathBuf>, SetupError>),
 ) -> Option<String> {
@@ -134,13 +136,43 @@ pub fn why_host_bypasses(
                 .filter(|path| names(path)),
         ),
     }
-    let lost = || named.iter().find(|path| !names(path));
-    lost()?;
+    let fault = |path: &PathBuf| {
+        let Some(text) = host.text(path).filter(|it| it.contains(mirror)) else {
+            return Some(format!("{} no longer names it", path.display()));
+        };
+        let copy = authority_of(path, &text, mirror)?;
+        let is_current = host
+            .text(&copy)
+            .zip(authority)
+            .is_some_and(|(copy, own)| copy.contains(own.trim()));
+        (!is_current).then(|| {
+            format!(
+                "{} is missing, or is not the mirror's CA certificate",
+                copy.display()
+            )
+        })
+    };
+    named.iter().find_map(fault)?;
     on_restore(restore(host).map_err(SetupError::from));
-    let lost = lost()?.display();
+    let fault = named.iter().find_map(fault)?;
     Some(format!(
-        "images are not pulled through the mirror: {lost} no longer names it. Run `darner setup` again, or `darner teardown`"
+        "images are not pulled through the mirror: {fault}. Run `darner setup` again, or `darner teardown`"
     ))
+}
+
+/// The copy of the mirror's CA certificate that a runtime uses with the file at `path`.
+fn authority_of(path: &Path, text: &str, mirror: &str) -> Option<PathBuf> {
+    if path.starts_with(containers::DIRECTORY) {
+        let mut tables = text.split("[[").filter(|it| it.contains(mirror));
+        let is_verified = tables.any(|it| !it.contains("insecure = true"));
+        return is_verified.then(|| {
+            Path::new(containers::CERTIFICATES)
+                .join(mirror)
+                .join(CA_FILE)
+        });
+    }
+    let mut words = text.split(|it: char| it == '"' || it.is_whitespace());
+    Some(path.parent()?.join(words.find(|it| it.ends_with(CA_FILE))?))
 }
 
 fn restore(host: &HostRoot) -> Result<Vec<PathBuf>, ApplyError> {

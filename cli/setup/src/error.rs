@@ -41,6 +41,8 @@ pub enum NodeError {
     },
     #[error("no hosts.toml can be written in {path}: {why}")]
     NotMounted { path: PathBuf, why: String },
+    #[error("no hosts.toml is written before the mirror has put its CA certificate in {0}")]
+    WithoutAuthority(PathBuf),
     #[error("containerd's images are not known")]
     Images(#[source] io::Error),
     #[error(transparent)]

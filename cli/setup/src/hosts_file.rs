@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use crate::authority;
 use crate::certs_dir::CertsDirArgs;
 use crate::edit::hosts::{self, HostFields};
 use crate::edit::line_endings;
@@ -21,7 +22,7 @@ use crate::node::{mirror_url, write};
 use crate::node_copy;
 use crate::node_files::SidecarMounts;
 use crate::options::{Adoption, MirrorUpstream, SetupOptions};
-use crate::plan::{Edit, HostView, OURS, TargetFile};
+use crate::plan::{CA_FILE, Edit, HostView, OURS, TargetFile};
 use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::host_directories::HostsRoot;
 use crate::runtimes::containerd::host_files::{HostFilePlan, HostFilePlanner};
@@ -57,6 +58,9 @@ pub struct HostsFile {
     /// URL of the mirror
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = mirror_url)]
     mirror: String,
+    /// Use TLS with the CA certificate in this file, once it exists; a mirror writes /run/darner-ca/authority.pem
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
     /// Exit with status 0 if the file was not written by darner; it is left as it is in any case
     #[arg(long)]
     leave_foreign: bool,
@@ -114,7 +118,12 @@ impl HostsFile {
                 }),
             });
         }
-        let plan = self.plan(&own, &later, ask_mirror).await;
+        let options = self.options()?;
+        // A hosts.toml whose `ca` is missing fails every pull.
+        if let Some(TargetFile { path, edit }) = options.ca_in(&own.path) {
+            self.update(&own.host, &path, Some(&edit))?;
+        }
+        let plan = self.plan(options, &own, &later, ask_mirror).await;
         let path = own.directory_of(DEFAULT_DIRECTORY).file();
         let before = own.host.text(&path);
         // Without --adopt, the lines and files of a `darner setup` on the node stay.
@@ -125,6 +134,7 @@ impl HostsFile {
         for TargetFile { path, edit } in &plan.files {
             self.update(&own.host, path, Some(edit))?;
         }
+        remove_unused_authority(&own);
         let has_mirror = |path: &Path| {
             own.host
                 .text(path)
@@ -187,7 +197,21 @@ impl HostsFile {
         self.clear(&own, &[], |text| {
             text.starts_with(HEADING) || !text.starts_with(OURS)
         })?;
+        remove_unused_authority(&own);
         Ok(format!("{}: no longer names the mirror", path.display()))
+    }
+
+    fn options(&self) -> Result<SetupOptions, NodeError> {
+        let mut options = SetupOptions {
+            adopt: self.adoption(),
+            ..SetupOptions::new(&self.mirror)
+        };
+        if let Some(path) = &self.ca {
+            let authority = authority::read(Some(path), &self.directory.node());
+            options.ca = Some(authority.map_err(|_| NodeError::WithoutAuthority(path.clone()))?);
+            options.mirror = options.mirror.replacen("http://", "https://", 1);
+        }
+        Ok(options)
     }
 
     fn adoption(&self) -> Adoption {
@@ -216,6 +240,7 @@ impl HostsFile {
 
     async fn plan(
         &self,
+        mut options: SetupOptions,
         own: &HostsRoot,
         later: &[HostsRoot],
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
@@ -233,14 +258,11 @@ impl HostsFile {
                 hosts_dir: &own.path,
                 later,
                 heading: HEADING,
-                fields: HostFields::default(),
+                fields: options.host_fields(""),
                 logins: &logins,
+                sends_credentials: true,
             }
             .plan()
-        };
-        let mut options = SetupOptions {
-            adopt: self.adoption(),
-            ..SetupOptions::new(&self.mirror)
         };
         let plan = plan_with(&options);
         let mut obstacles = plan.left.iter().map(|(_, obstacle)| obstacle);
@@ -338,5 +360,16 @@ impl HostsFile {
             edited = edit.apply(Some(&edited), &self.mirror).ok()?;
         }
         Some(file.with_text(&line_endings::saved_as(text, &edited)))
+    }
+}
+
+/// A file that cannot be removed does no harm.
+fn remove_unused_authority(own: &HostsRoot) {
+    let mut texts = own
+        .directories()
+        .into_iter()
+        .filter_map(|it| own.host.text(it.file()));
+    if !texts.any(|it| it.contains(CA_FILE)) {
+        let _ = fs::remove_file(own.path.join(CA_FILE));
     }
 }

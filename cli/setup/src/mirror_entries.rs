@@ -7,17 +7,27 @@
 pub(crate) const FIRST: &str = "/first";
 /// The path of a first entry for all registries, whose hosts cannot be listed. It redirects to containerd's default address.
 pub(crate) const REDIRECT: &str = "/redirect";
-/// The path of the only entry for a registry whose tags the runtime resolves itself. It serves digests, and only such tags as
-/// are imported or open to all clients.
+/// Begins the paths for a runtime that may have a login which it shows no mirror. There the mirror resolves a tag only if the login
+/// makes no difference, or if the client has logged in at the mirror.
 pub(crate) const DIGESTS: &str = "/digests";
 /// [`FIRST`] for containers/image, which puts no path before `/v2`. It follows the registry's name, because logins and the
 /// settings for signatures apply to all paths below their own.
 pub(crate) const FIRST_ELEMENT: &str = "darner__first";
 
+/// [`DIGESTS`] for containers/image.
+pub(crate) const DIGESTS_ELEMENT: &str = "darner__digests";
+
+/// Whether `url` is an entry of the mirror, with or without TLS.
+pub(crate) fn is_entry_of(url: &str, mirror: &str) -> bool {
+    plain_address(url).replacen("https://", "http://", 1)
+        == mirror.replacen("https://", "http://", 1)
+}
+
 /// The mirror's plain address, if `url` is another of its entries. Otherwise `url` itself.
 pub(crate) fn plain_address(url: &str) -> &str {
     let url = url.trim_end_matches('/');
     let url = url.strip_suffix("/v2").unwrap_or(url);
-    let mut paths = [FIRST, REDIRECT, DIGESTS].into_iter();
-    paths.find_map(|it| url.strip_suffix(it)).unwrap_or(url)
+    [FIRST, REDIRECT, DIGESTS]
+        .into_iter()
+        .fold(url, |url, path| url.strip_suffix(path).unwrap_or(url))
 }

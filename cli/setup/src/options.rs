@@ -5,6 +5,8 @@ use std::path::Path;
 use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
+use crate::edit::hosts::HostFields;
+use crate::mirror_entries::DIGESTS;
 use crate::plan::{CA_FILE, Edit, OURS, TargetFile};
 
 #[derive(Debug, Clone, Default)]
@@ -13,8 +15,11 @@ pub struct SetupOptions {
     pub mirror: String,
     /// The certificate authority of a mirror with TLS, in PEM form.
     pub ca: Option<String>,
+    pub wants_plain_http: bool,
     /// The registries of `--registry`.
     pub registries: Vec<RegistryName>,
+    /// Those of them that show every account the same images.
+    pub same_for_all: Vec<RegistryName>,
     /// Whether only these registries are set up.
     pub only: bool,
     pub adopt: Adoption,
@@ -76,8 +81,49 @@ impl SetupOptions {
         let same = self.upstreams.iter().filter(|it| it.is_same_for_all);
         let mut same = same
             .map(|it| it.name.as_str())
+            .chain(self.same_for_all.iter().map(RegistryName::as_str))
             .chain(KNOWN.map(|(name, _)| name));
         !same.any(|name| name == registry.as_str())
+    }
+
+    /// Whether a runtime that sends the mirror no credentials must resolve the tags of the registry `name` itself.
+    pub(crate) fn needs_login_for_tags(&self, name: &str) -> bool {
+        !name
+            .parse()
+            .is_ok_and(|it| !self.login_may_change_tags(&it))
+    }
+
+    /// Where the entries of such a runtime begin.
+    pub(crate) fn mirror_without_login(&self, name: &str) -> String {
+        let path = if self.needs_login_for_tags(name) {
+            DIGESTS
+        } else {
+            ""
+        };
+        format!("{}{path}", self.mirror)
+    }
+
+    /// What that costs such a runtime for the registries of `--registry`, and how to avoid it.
+    pub(crate) fn note_on_tags(&self, cost: &str) -> Option<String> {
+        let mut names = Vec::from_iter(self.registries.iter().map(RegistryName::as_str));
+        names.retain(|it| self.needs_login_for_tags(it));
+        let first = names.first()?;
+        Some(format!(
+            "it resolves the tags of {} itself, since a virtual repository may show its login other images than the mirror sees. {cost}. \
+             If a registry shows everyone the same images, name it with --same-for-all {first}",
+            names.join(", ")
+        ))
+    }
+
+    /// What the `[host]` tables of a registry's directory need for [`Self::ca_in`] the folder `place` beside that directory.
+    pub(crate) fn host_fields(&self, place: &str) -> HostFields {
+        HostFields {
+            ca: self
+                .ca
+                .as_ref()
+                .map(|_| Path::new("..").join(place).join(CA_FILE)),
+            has_referrers: false,
+        }
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -90,7 +136,7 @@ impl SetupOptions {
     /// PEM skip the text before the certificate.
     pub(crate) fn ca_in(&self, directory: &Path) -> Option<TargetFile> {
         let text = format!(
-            "{OURS} --tls`, which overwrites changes; `darner teardown` removes it.\n{}",
+            "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{}",
             self.ca.as_ref()?
         );
         Some(TargetFile {

@@ -12,8 +12,9 @@ use crate::fast_unpack;
 use crate::file_kind::FileKind;
 use crate::host::HostRoot;
 use crate::journal::JournalDirectory;
+use crate::mirror_entries::is_entry_of;
 use crate::options::SetupOptions;
-use crate::plan::{FilePlan, HostView};
+use crate::plan::{CA_FILE, FilePlan, HostView};
 use crate::probe::{ProbeFailure, ProbeReport};
 use crate::reload;
 use crate::report::{RunStatus, SetupReport};
@@ -38,6 +39,18 @@ impl SetupRun {
     /// The certificate authority that runtimes must trust for the mirror.
     pub fn authority(&self, named: Option<&Path>) -> Result<String, SetupError> {
         Ok(authority::read(named, &self.host)?)
+    }
+
+    /// The CA that an earlier run has given the runtimes for the mirror at this plain URL.
+    pub fn earlier_authority(&self, mirror: &str) -> Option<String> {
+        let journal = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL))
+            .load()
+            .ok()?;
+        let (path, _) = journal
+            .files
+            .iter()
+            .find(|(path, entry)| path.ends_with(CA_FILE) && is_entry_of(&entry.mirror, mirror))?;
+        self.authority(Some(&self.host.resolve(path))).ok()
     }
 
     pub fn is_of_running_host(&self) -> bool {
@@ -203,6 +216,9 @@ pub(crate) fn plan_setup(
     }
     if report.has_none() {
         return Err(absent(runtimes));
+    }
+    if options.ca.is_none() && !options.wants_plain_http {
+        report.warn("the mirror offers no TLS, or has not run yet, so runtimes use plain HTTP. A program that takes its port would get their credentials: run this again once the mirror runs".to_owned());
     }
     let mut files = Vec::new();
     if options.runtime_content {

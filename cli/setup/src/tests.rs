@@ -112,6 +112,8 @@ fn options(registries: &[&str]) -> SetupOptions {
             .map(|name| name.parse().unwrap())
             .collect(),
         only: !registries.is_empty(),
+        same_for_all: Vec::new(),
+        wants_plain_http: true,
         adopt: crate::Adoption::None,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,

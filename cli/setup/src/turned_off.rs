@@ -32,10 +32,7 @@ pub(crate) fn warnings(
         else {
             continue;
         };
-        let (scheme, address) = earlier.mirror.split_once("://").unwrap_or_default();
-        if scheme == "https" && options.ca.is_none() {
-            flags.insert("--tls".to_owned());
-        }
+        let (_, address) = earlier.mirror.split_once("://").unwrap_or_default();
         if !address.is_empty() && address != options.address() {
             flags.insert(format!("--mirror http://{address}"));
         }

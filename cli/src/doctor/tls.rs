@@ -10,7 +10,7 @@ use darner_setup::{Finding, HostRoot, RuntimeTls};
 use crate::pull::MirrorConnection;
 use crate::setup::test_pull::MirrorProbeError;
 
-const SETUP: &str = "`darner setup --tls`";
+const SETUP: &str = "`darner setup`";
 
 /// Checks the TLS setup for the mirror at `mirror`, which may be down.
 pub(super) async fn run_checks(
@@ -62,7 +62,7 @@ pub(super) async fn run_checks(
 fn without_tls(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
     if secured {
         let found = "runtimes are set up for TLS, and the mirror's settings have none";
-        let fix = "set `[registry] tls = true` and start it again, or `darner setup` without --tls";
+        let fix = "set `[registry] tls = true` and start it again, or `darner setup --no-tls`";
         return vec![Finding::failure("tls", "", found).fix(fix)];
     }
     if !plain {

@@ -13,6 +13,9 @@ use crate::run::{say, say_lines, show};
 /// The interval of `--keep`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The same until the mirror, which starts at the same time, has its CA. A new node waits for this.
+const AUTHORITY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Returns the command's last output.
 pub(super) async fn run(command: &NodeCommand) -> anyhow::Result<String> {
     if command.repeats() {
@@ -44,7 +47,12 @@ async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
             _ = terminate.recv() => return Ok(command.end()?),
             done = run_once(command) => done,
         };
+        let interval = match done {
+            Err(NodeError::WithoutAuthority(_)) => AUTHORITY_INTERVAL,
+            _ => CHECK_INTERVAL,
+        };
         let (output, failed) = match done {
+            Err(waiting @ NodeError::WithoutAuthority(_)) => (waiting.to_string(), false),
             Ok(output) => (output, false),
             Err(error) => (with_causes(&error), true),
         };
@@ -58,7 +66,7 @@ async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
         before = output;
         tokio::select! {
             _ = terminate.recv() => return Ok(command.end()?),
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(interval) => {}
         }
     }
 }

@@ -79,7 +79,7 @@ impl From<MirrorProbeError> for ProbeFailure {
 fn advice(error: &MirrorProbeError) -> &'static str {
     match error {
         MirrorProbeError::Unreachable { .. } => {
-            "; start it, give another URL with --mirror, or skip the test with --no-proof"
+            "; start it, give another URL with --mirror or another CA with --ca, or skip the test with --no-proof"
         }
         MirrorProbeError::Refused(_) => "; give an image that the mirror can pull with --probe",
         _ => "",

@@ -16,6 +16,7 @@ use std::time::Duration;
 use darner_mirror_registry::RuntimeRequests;
 use darner_proto::id::Role;
 use darner_service::health::ProcessHealth;
+use darner_service::identity::local::{AUTHORITY, DIRECTORY};
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
@@ -48,7 +49,8 @@ pub(crate) fn start(
         health.add_check("runtime", move || shared.lock().clone());
         // Every mirror exports the same parts.
         health.add_check("registries", || None);
-        watch_host(mirror, reported).boxed()
+        let authority = std::fs::read_to_string(settings.data_dir.join(DIRECTORY).join(AUTHORITY));
+        watch_host(mirror, authority.ok(), reported).boxed()
     };
     let ending = shutdown.clone();
     shutdown.spawn(async move {
@@ -60,11 +62,20 @@ pub(crate) fn start(
 }
 
 /// Reports what two checks in a row find, since files are replaced in several steps.
-async fn watch_host(mirror: String, reported: Arc<Mutex<Option<String>>>) {
+async fn watch_host(
+    mirror: String,
+    authority: Option<String>,
+    reported: Arc<Mutex<Option<String>>>,
+) {
     let host = HostRoot::new("/".into());
     let (mut named, mut before) = (BTreeSet::new(), None);
     loop {
-        let found = why_host_bypasses(&host, &mirror, &mut named, log_restore);
+        let found = why_host_bypasses(
+            &host,
+            (&mirror, authority.as_deref()),
+            &mut named,
+            log_restore,
+        );
         if found == before && found != *reported.lock() {
             // First, so that `/readyz` agrees with the log.
             reported.lock().clone_from(&found);

@@ -16,6 +16,8 @@ use crate::request::{ContentRequest, RequestedObject};
 pub(crate) struct RegistryCall<'a> {
     pub(crate) request: &'a ContentRequest,
     pub(crate) entry: MirrorEntry,
+    /// See [`MayHideLogin`](crate::entries::MayHideLogin).
+    pub(crate) may_hide_login: bool,
     pub(crate) method: &'a Method,
     pub(crate) path: &'a str,
     pub(crate) headers: &'a HeaderMap,

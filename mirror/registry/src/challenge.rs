@@ -227,11 +227,7 @@ fn own_challenge(parts: &Parts, path: &str, more: &str) -> Option<HeaderValue> {
     parse_address(host.to_owned())
         .or_else(|_| parse_address(format!("{host}:1")))
         .ok()?;
-    let scheme = match parts.extensions.get() {
-        // The client uses TLS without a certificate.
-        Some(PeerCaller::Anonymous) => "https",
-        _ => "http",
-    };
+    let scheme = PeerCaller::scheme_of(&parts.extensions);
     let text = format!(r#"Bearer realm="{scheme}://{host}{path}",service="{SERVICE}"{more}"#);
     text.try_into().ok()
 }

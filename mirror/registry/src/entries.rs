@@ -19,11 +19,13 @@ use darner_mirror_frontend::respond::{Reply, insert};
 use darner_proto::digest::Digest;
 use darner_proto::name::{DOCKER_HUB, Reference};
 use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_service::config::KNOWN;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::RegistryFront;
 use crate::call::RegistryCall;
+use crate::logins::SentLogin;
 use crate::moved_tags::{MAX_TRIES, OWN_TRY, OwnTry};
 use crate::refusal::{OciErrorCode, RegistryRefusal};
 use crate::request::RequestedObject;
@@ -39,18 +41,22 @@ pub(crate) enum MirrorEntry {
     First,
     /// The last or the only entry.
     Last,
-    /// The only entry of a runtime that has a login which it shows no mirror. The registry may show that login other images, so the
-    /// runtime resolves tags itself.
-    WithoutTags,
+}
+
+/// Marks the entries of a runtime that may have a login which it shows no mirror. The registry may show that login other images, as a
+/// virtual repository does, so the runtime resolves tags itself.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MayHideLogin;
+
+impl MayHideLogin {
+    /// What comes before the path of such an entry.
+    pub(crate) const PATH: &str = "/digests";
 }
 
 impl MirrorEntry {
     /// What comes before `/v2`.
-    pub(crate) const PATHS: [(&str, Self); 3] = [
-        ("/redirect", Self::Redirecting),
-        ("/first", Self::First),
-        ("/digests", Self::WithoutTags),
-    ];
+    pub(crate) const PATHS: [(&str, Self); 2] =
+        [("/redirect", Self::Redirecting), ("/first", Self::First)];
 
     fn is_first(self) -> bool {
         matches!(self, Self::Redirecting | Self::First)
@@ -116,10 +122,7 @@ impl RegistryFront {
         let repository = &call.request.repository;
         match &call.request.object {
             RequestedObject::Manifest(tag @ Reference::Tag(_))
-                if call.entry == MirrorEntry::WithoutTags
-                    && !self
-                        .content
-                        .decides_tag_alone(repository, &ResolveTarget::Manifest(tag.clone())) =>
+                if call.may_hide_login && !self.resolves_as_registry_would(call, tag) =>
             {
                 return Err(RegistryRefusal::no_manifest(
                     "the runtime resolves this registry's tags itself, with its own login",
@@ -153,13 +156,32 @@ impl RegistryFront {
                     .insert(call, FailedTry::Refused(refusal.clone()));
             }
             // Holders show no listed image while the registry answers their probes, so they may have one although nothing was found.
-            if call.headers.contains_key(header::AUTHORIZATION)
-                && self.content.opens_in_outage(repository)
-            {
+            if self.content.opens_in_outage(repository) {
                 self.follow_own_try(call, true);
             }
         }
         reply
+    }
+
+    /// Whether the client gets the same image here as with its login at the registry.
+    fn resolves_as_registry_would(&self, call: &RegistryCall<'_>, tag: &Reference) -> bool {
+        let repository = &call.request.repository;
+        let registry = &repository.registry;
+        let shows_login = match call.sent {
+            SentLogin::ForMirror(login) => login.account().is_some(),
+            // It is challenged next.
+            SentLogin::Nothing => call.is_head() && self.logins.is_stored_for(registry),
+            SentLogin::ForRegistry | SentLogin::Invalid => false,
+        };
+        shows_login
+            || KNOWN.iter().any(|(name, _)| *name == registry.as_str())
+            || self
+                .upstreams
+                .get(registry)
+                .is_some_and(|it| it.is_same_for_all())
+            || self
+                .content
+                .decides_tag_alone(repository, &ResolveTarget::Manifest(tag.clone()))
     }
 
     /// The failure after which the runtime was sent to the registry with this request, unless the registry has answered this node

@@ -20,7 +20,7 @@ use darner_proto::pulls::PullProblem;
 use darner_service::traces::TraceParent;
 
 use crate::call::RegistryCall;
-use crate::entries::MirrorEntry;
+use crate::entries::{MayHideLogin, MirrorEntry};
 use crate::logins::SentLogin;
 use crate::request::{self, ContentRequest, RequestedObject};
 use crate::{RegistryFront, challenge, staying};
@@ -127,6 +127,8 @@ impl IdentifiedRequest {
                 None if self.request.is_first_entry => MirrorEntry::First,
                 None => MirrorEntry::Last,
             },
+            may_hide_login: self.request.may_hide_login
+                || parts.extensions.get::<MayHideLogin>().is_some(),
             method: &parts.method,
             path: parts.uri.path(),
             headers: &parts.headers,

@@ -18,6 +18,8 @@ use crate::refusal::{OciErrorCode, RegistryRefusal};
 
 /// Follows the registry in the path of the [first entry](crate::entries), for clients that can put nothing before `/v2`.
 const FIRST_ENTRY: &str = "darner__first/";
+/// The same for [`MayHideLogin`](crate::entries::MayHideLogin). It comes before [`FIRST_ENTRY`].
+const MAY_HIDE_LOGIN: &str = "darner__digests/";
 
 /// A request for something in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +32,7 @@ pub(crate) struct ContentRequest {
     pub(crate) query: Option<String>,
     /// The name begins with [`FIRST_ENTRY`].
     pub(crate) is_first_entry: bool,
+    pub(crate) may_hide_login: bool,
 }
 
 pub(crate) use darner_mirror_upstream::RequestedObject;
@@ -130,14 +133,17 @@ where
     let (name, object) = split(&rest)?;
     let (namespace, query) = split_query(uri.query().unwrap_or_default())?;
     let repository = repository(name, namespace.as_deref(), registries)?;
+    let rest = name.split_once('/').map_or("", |(_, rest)| rest);
     Ok(ContentRequest {
         repository,
         object: object.parse()?,
         namespace,
         query,
-        is_first_entry: name
-            .split_once('/')
-            .is_some_and(|(_, rest)| rest.starts_with(FIRST_ENTRY)),
+        is_first_entry: rest
+            .strip_prefix(MAY_HIDE_LOGIN)
+            .unwrap_or(rest)
+            .starts_with(FIRST_ENTRY),
+        may_hide_login: rest.starts_with(MAY_HIDE_LOGIN),
     })
 }
 
@@ -282,6 +288,7 @@ where
             message,
         ));
     }
+    let name = name.strip_prefix(MAY_HIDE_LOGIN).unwrap_or(name);
     let name = name.strip_prefix(FIRST_ENTRY).unwrap_or(name);
     let name = if registry.as_str() == DOCKER_HUB && !name.contains('/') {
         format!("{DOCKER_HUB_LIBRARY}{name}")

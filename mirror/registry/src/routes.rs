@@ -12,7 +12,7 @@ use darner_mirror_frontend::layers::metrics::RequestKind;
 use http::Response;
 use tower::util::MapResponseLayer;
 
-use crate::entries::MirrorEntry;
+use crate::entries::{MayHideLogin, MirrorEntry};
 use crate::identify::{Proxied, identify, refuse_busy};
 use crate::no_content::{ping, unknown_path};
 use crate::{RegistryFront, holders, logins, serve};
@@ -23,9 +23,13 @@ impl RegistryFront {
         let with_entry = |routes: Router<_>, (path, entry)| {
             routes.nest(path, self.distribution_api().layer(Extension(entry)))
         };
-        let routes = MirrorEntry::PATHS
-            .into_iter()
-            .fold(self.distribution_api(), with_entry)
+        let entries = || {
+            MirrorEntry::PATHS
+                .into_iter()
+                .fold(self.distribution_api(), with_entry)
+        };
+        let routes = entries()
+            .nest(MayHideLogin::PATH, entries().layer(Extension(MayHideLogin)))
             .route("/token", any(logins::serve_token))
             .route("/token/{*registry}", any(logins::serve_token))
             .route("/holders/{*digest}", any(holders::serve));

@@ -47,11 +47,13 @@ pub struct MirrorDescription {
     pub registries: Vec<RegistryDescription>,
     /// The time since the last request of a container runtime on its host; `None` before the first.
     pub runtime_idle_seconds: Option<u64>,
-    /// The address of its relay. Mirrors up to 0.2.0 leave it out, and lack [`RELAY_CHECK_PATH`].
+    /// The address of its relay.
     pub relay: Option<String>,
     /// Why the mirror has no certificate that its cluster accepts, and what to do about it.
     #[serde(default)]
     pub identity_problem: Option<String>,
+    /// The CA certificate of its listener for runtimes, in PEM form.
+    pub authority: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -115,6 +117,7 @@ impl HostSettings {
 #[derive(Debug)]
 pub(crate) struct DiagnosisFront {
     settings: HostSettings,
+    authority: Option<String>,
     upstreams: Upstreams,
     relay: Option<RelayClient>,
     runtime_requests: RuntimeRequests,
@@ -126,6 +129,7 @@ pub(crate) struct DiagnosisFront {
 impl DiagnosisFront {
     pub(crate) fn new(
         settings: HostSettings,
+        authority: Option<String>,
         upstreams: &Upstreams,
         relay: Option<RelayClient>,
         runtime_requests: RuntimeRequests,
@@ -134,6 +138,7 @@ impl DiagnosisFront {
     ) -> Self {
         Self {
             settings,
+            authority,
             upstreams: upstreams.clone(),
             relay,
             runtime_requests,
@@ -158,6 +163,7 @@ impl DiagnosisFront {
 async fn describe(State(front): State<Arc<DiagnosisFront>>) -> Json<MirrorDescription> {
     let description = MirrorDescription {
         settings: front.settings.clone(),
+        authority: front.authority.clone(),
         registries: front.upstreams.describe(),
         runtime_idle_seconds: front.runtime_requests.last().map(|time| {
             system_time()

@@ -1,5 +1,8 @@
 //! Assembles the front ends for clients, and binds their listeners.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
@@ -18,7 +21,8 @@ use darner_mirror_limits::connections;
 use darner_mirror_models::{ModelsFront, PATH as MODELS_PATH};
 use darner_mirror_registry::{ClusterHandles, RegistryError, RegistryFront, RuntimeRequests};
 use darner_service::config::ProcessCommand;
-use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
+use darner_service::identity::local::{AUTHORITY, DIRECTORY, LocalTlsServer};
+use darner_service::replace::replace;
 use darner_service::settings::Settings;
 use darner_service::traces::TRACE_HEADERS;
 use http::Request;
@@ -28,6 +32,9 @@ use super::{MirrorStartError, NodeServices};
 use crate::frontends::diagnosis::{DiagnosisFront, HostSettings};
 use crate::frontends::fast_unpack::FastUnpackFront;
 use crate::frontends::records::RecordsFront;
+
+/// A volume of the chart's pod.
+const SIDECAR_DIRECTORY: &str = "/run/darner-ca";
 
 /// Binds the listeners, of which that for `[registry] listen` is the first. Also returns what that one sees of runtimes.
 pub(super) async fn bind(
@@ -68,14 +75,7 @@ pub(super) async fn bind(
     };
     let registry = Arc::new(new_front()?);
     let files = FileFront::new(content, &node.files, upstreams, accounting.clone(), metrics);
-    let models = ModelsFront::new(
-        content,
-        &files,
-        upstreams,
-        accounting.clone(),
-        !settings.registry.tls,
-    )
-    .routes();
+    let models = ModelsFront::new(content, &files, upstreams, accounting.clone()).routes();
     let stopping_in_order =
         |server| finish_parts(server, parted, settings.shutdown.grace, shutdown);
 
@@ -90,13 +90,24 @@ pub(super) async fn bind(
         ),
         None => registry.routes(),
     };
+    let tls = local_tls(settings)?;
     let routes = images
         .merge(models.clone())
         .merge(files.routes(listen))
-        .merge(operator_routes(command, settings, node, &registry))
+        .merge(operator_routes(
+            command,
+            settings,
+            node,
+            &registry,
+            tls.as_ref(),
+        ))
         .layer(MapRequestLayer::new(without_trace));
     let server = HttpServer {
-        security: local_security(settings)?,
+        security: match tls {
+            None => ListenerSecurity::Plain,
+            Some(tls) if listen.ip().is_loopback() => ListenerSecurity::TlsOrPlain(tls),
+            Some(tls) => ListenerSecurity::Tls(tls),
+        },
         operation: Some(operation),
         ..HttpServer::new("registry", connections::CLIENTS, routes)
     };
@@ -144,10 +155,12 @@ fn operator_routes(
     settings: &Settings,
     node: &NodeServices,
     registry: &RegistryFront,
+    tls: Option<&LocalTlsServer>,
 ) -> Router {
     let token = OperatorToken::write(&settings.data_dir);
     let diagnosis = DiagnosisFront::new(
         HostSettings::of(command, settings),
+        tls.map(|it| it.authority().to_owned()),
         &node.downloads.parts().upstreams,
         node.relay.clone(),
         registry.runtime_requests.clone(),
@@ -195,17 +208,24 @@ fn operation(request: &Request<Body>) -> Option<&'static str> {
     })
 }
 
-/// With TLS, only programs on this machine may still use plain HTTP.
-fn local_security(settings: &Settings) -> Result<ListenerSecurity, MirrorStartError> {
+/// `darner setup` and the chart's sidecar take the CA certificate from files, since any program can answer at the port.
+fn local_tls(settings: &Settings) -> Result<Option<LocalTlsServer>, MirrorStartError> {
+    let directory = settings.data_dir.join(DIRECTORY);
     if !settings.registry.tls {
-        return Ok(ListenerSecurity::Plain);
+        let _ = fs::remove_file(directory.join(AUTHORITY));
+        return Ok(None);
     }
-    let address = settings.registry.listen.ip();
-    let tls = LocalTlsServer::open(&settings.data_dir.join(DIRECTORY), address)
+    let tls = LocalTlsServer::open(&directory, settings.registry.listen.ip())
         .map_err(MirrorStartError::Tls)?;
-    Ok(if address.is_loopback() {
-        ListenerSecurity::TlsOrPlain(tls)
-    } else {
-        ListenerSecurity::Tls(tls)
-    })
+    let copy = Path::new(SIDECAR_DIRECTORY).join(AUTHORITY);
+    let copied = || {
+        replace(&copy, tls.authority().as_bytes())?;
+        fs::set_permissions(&copy, Permissions::from_mode(0o644))
+    };
+    if Path::new(SIDECAR_DIRECTORY).is_dir()
+        && let Err(error) = copied()
+    {
+        tracing::error!(path = %copy.display(), %error, "the sidecar does not get the CA certificate, so it writes no hosts.toml");
+    }
+    Ok(Some(tls))
 }

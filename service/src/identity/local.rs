@@ -57,6 +57,8 @@ pub struct LocalTlsServer(Arc<LocalAuthority>);
 
 struct LocalAuthority {
     issuer: Issuer<'static, KeyPair>,
+    /// In PEM form.
+    certificate: String,
     addresses: Vec<IpAddr>,
     cached: Mutex<(SystemTime, Arc<ServerConfig>)>,
 }
@@ -74,8 +76,7 @@ enum StoredAuthority {
 /// Why there is no certificate for clients on this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
-    /// A file cannot be read or written.
-    #[error("{path} cannot be read or written")]
+    #[error("{path} cannot be read")]
     File {
         path: PathBuf,
         #[source]
@@ -83,7 +84,7 @@ pub enum LocalError {
     },
     /// The authority is limited to other addresses.
     #[error(
-        "the CA in {path} does not permit {address}, on which the mirror listens; remove it to get a new one, and run `darner setup --tls` so that the runtimes trust that"
+        "the CA in {path} does not permit {address}, on which the mirror listens; remove it to get a new one, and run `darner setup` so that the runtimes trust that"
     )]
     Elsewhere {
         /// The authority.
@@ -111,30 +112,37 @@ impl LocalTlsServer {
     /// The existing authority cannot be read, or is for other addresses. It is not overwritten.
     pub fn open(directory: &Path, listen: IpAddr) -> Result<Self, LocalError> {
         let (addresses, now) = (addresses(listen), system_time());
-        let issuer = match stored(directory, &addresses, now)? {
-            StoredAuthority::Whole(issuer, text) => {
-                publish(directory, &text)?;
-                *issuer
-            }
-            StoredAuthority::Missing => {
-                make(directory, authority(&addresses), KeyPair::generate()?)?
-            }
+        let (issuer, text) = match stored(directory, &addresses, now)? {
+            StoredAuthority::Whole(issuer, text) => (*issuer, text),
+            StoredAuthority::Missing => make(authority(&addresses), KeyPair::generate()?)?,
             StoredAuthority::KeyOnly(key) => {
-                tracing::warn!(directory = %directory.display(), "the CA certificate is damaged or outside its validity, and is signed again; run `darner setup --tls` to give it to the runtimes");
-                make(directory, authority(&addresses), *key)?
+                tracing::warn!(directory = %directory.display(), "the CA certificate is damaged or outside its validity, and is signed again; run `darner setup` to give it to the runtimes");
+                make(authority(&addresses), *key)?
             }
             StoredAuthority::Damaged => {
-                tracing::error!(directory = %directory.display(), "the CA key is damaged, and is replaced; runtimes bypass the mirror until you run `darner setup --tls`");
-                make(directory, authority(&addresses), KeyPair::generate()?)?
+                tracing::error!(directory = %directory.display(), "the CA key is damaged, and is replaced; runtimes bypass the mirror until you run `darner setup`");
+                make(authority(&addresses), KeyPair::generate()?)?
             }
         };
+        let certificate =
+            text[text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len())..].to_owned();
+        // A node starts on a full disk too.
+        if let Err(error) = save(directory, &text, &certificate) {
+            tracing::warn!(directory = %directory.display(), %error, "the CA cannot be saved, so it lasts only until the next start");
+        }
         let config = config(&issuer, &addresses, now)?;
         let cached = Mutex::new((now, config));
         Ok(Self(Arc::new(LocalAuthority {
             issuer,
+            certificate,
             addresses,
             cached,
         })))
+    }
+
+    /// The CA certificate in PEM form.
+    pub fn authority(&self) -> &str {
+        &self.0.certificate
     }
 
     /// Checks that [`LocalTlsServer::open`] would succeed, without writing anything.
@@ -238,37 +246,29 @@ fn permits(authority: &X509Certificate<'_>, address: IpAddr) -> bool {
     })
 }
 
+/// Also returns the text of its file.
 fn make(
-    directory: &Path,
     params: CertificateParams,
     key: KeyPair,
-) -> Result<Issuer<'static, KeyPair>, LocalError> {
-    let failed = |source| LocalError::File {
-        path: directory.to_owned(),
-        source,
-    };
-    let mut builder = DirBuilder::new();
-    builder.recursive(true).mode(0o700);
-    builder.create(directory).map_err(failed)?;
-    let certificate = params.self_signed(&key)?;
-    let text = format!("{}{}", key.serialize_pem(), certificate.pem());
-    let path = directory.join(KEY);
-    let written = replace(&path, text.as_bytes());
-    written.map_err(|source| LocalError::File { path, source })?;
-    publish(directory, &text)?;
-    tracing::info!(directory = %directory.display(), "created a CA for clients on this machine");
-    Ok(Issuer::new(params, key))
+) -> Result<(Issuer<'static, KeyPair>, String), LocalError> {
+    let text = format!("{}{}", key.serialize_pem(), params.self_signed(&key)?.pem());
+    Ok((Issuer::new(params, key), text))
 }
 
-/// Writes the certificate without its key.
-fn publish(directory: &Path, text: &str) -> Result<(), LocalError> {
-    let begin = text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len());
-    let path = directory.join(AUTHORITY);
-    if fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()[begin..]) {
-        return Ok(());
+fn save(directory: &Path, with_key: &str, certificate: &str) -> io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    for (path, text) in [
+        (directory.join(KEY), with_key),
+        (directory.join(AUTHORITY), certificate),
+    ] {
+        if !fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()) {
+            replace(&path, text.as_bytes())?;
+        }
     }
-    let written = replace(&path, &text.as_bytes()[begin..]);
-    written.map_err(|source| LocalError::File { path, source })
+    Ok(())
 }
 
 /// Always valid: runtimes are set up only once, and the clock may be wrong when the authority is made.

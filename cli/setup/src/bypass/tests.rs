@@ -148,7 +148,7 @@ async fn setup_files_are_restored_until_teardown() {
     };
     let runtimes = [RuntimeFamily::Containerd];
     let mut named = BTreeSet::new();
-    let mut lost = || why_host_bypasses(&host, MIRROR, &mut named, drop);
+    let mut lost = || why_host_bypasses(&host, (MIRROR, None), &mut named, drop);
     assert_eq!(lost(), None, "nothing was set up");
     session()
         .set_up(&runtimes, &options, no_probe)

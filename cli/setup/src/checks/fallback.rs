@@ -97,14 +97,14 @@ fn misconfiguration(table: &Table, mirror: &str) -> (bool, Option<(&'static str,
             let misconfiguration = (
                 "has `ca` or `skip_verify` for a mirror on plain http: containerd 1.7 and later \
                  speak TLS to it first",
-                "remove both from the mirror's table, or use https:// (`darner setup --tls`)",
+                "remove both from the mirror's table, or use https:// (`darner setup`)",
             );
             return (true, Some(misconfiguration));
         }
         if host.get("skip_verify").and_then(Value::as_bool) == Some(true) {
             let misconfiguration = (
                 "has `skip_verify` for the mirror: any process that takes its port is trusted",
-                "pin the mirror's CA instead: `darner setup --tls`",
+                "pin the mirror's CA instead: `darner setup`",
             );
             return (true, Some(misconfiguration));
         }

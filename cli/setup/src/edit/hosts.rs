@@ -6,7 +6,7 @@ use toml::Table;
 
 use super::toml::header;
 use super::{END, EditError, block, insert_line, without_blocks};
-use crate::mirror_entries::plain_address;
+use crate::mirror_entries::is_entry_of;
 
 /// containerd otherwise waits 30 seconds for a host that drops packets. Releases before 2.1 ignore the key.
 pub(crate) const DIAL_TIMEOUT: &str = "10s";
@@ -14,8 +14,8 @@ pub(crate) const DIAL_TIMEOUT: &str = "10s";
 /// The fields of a `[host]` table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HostFields {
-    /// The file with the mirror's certificate authority. It must be missing for a mirror without TLS, as containerd would
-    /// try TLS first.
+    /// The file with the mirror's CA certificate, relative to the hosts.toml. It must be missing for a mirror without TLS, as
+    /// containerd would try TLS first.
     pub(crate) ca: Option<PathBuf>,
     /// Whether the runtime asks this host for referrers. Runtimes that do not know the word refuse the whole file.
     pub(crate) has_referrers: bool,
@@ -50,7 +50,7 @@ pub(crate) fn table(url: &str, fields: &HostFields) -> String {
 pub(crate) fn names(text: &str, mirror: &str) -> Result<bool, EditError> {
     let parsed = parse(text)?;
     let hosts = parsed.get("host").and_then(|hosts| hosts.as_table());
-    Ok(hosts.is_some_and(|hosts| hosts.keys().any(|url| plain_address(url) == mirror)))
+    Ok(hosts.is_some_and(|hosts| hosts.keys().any(|url| is_entry_of(url, mirror))))
 }
 
 /// Adds the tables, if any, unless the text names the mirror. containerd tries hosts in their order.

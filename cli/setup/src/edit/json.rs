@@ -5,7 +5,7 @@ use jsonc_parser::cst::{CstArray, CstInputValue, CstObject, CstRootNode};
 use serde_json::Value;
 
 use super::EditError;
-use crate::mirror_entries::{FIRST, plain_address};
+use crate::mirror_entries::{FIRST, is_entry_of};
 
 const KEY: &str = "registry-mirrors";
 /// Docker Hub as one of the mirrors, so that Docker tries it before the second entry.
@@ -159,7 +159,7 @@ fn tree(text: &str) -> Result<(CstRootNode, CstObject), EditError> {
 
 /// Whether `existing` is any entry of the mirror.
 pub(crate) fn is_same_mirror(existing: &str, mirror: &str) -> bool {
-    plain_address(existing) == mirror
+    is_entry_of(existing, mirror)
 }
 
 fn checked(text: String, expected: &Value) -> Result<String, EditError> {

@@ -26,6 +26,7 @@ fn command(node: &Sandbox, mirror: &str, adopt: bool) -> HostsFile {
             root: node.path("/"),
         },
         write_through: None,
+        ca: None,
         copy_to: None,
         authorities: None,
         mirror: mirror.to_owned(),

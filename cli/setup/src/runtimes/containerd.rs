@@ -56,7 +56,7 @@ pub(super) fn targets(
     let hosts_dir = if settings.is_cri_disabled() {
         targets.notes.push(format!(
             "its CRI plugin is disabled in {CONFIG}, as in Docker's package: only nerdctl uses the mirror, and \
-             `ctr` with --hosts-dir"
+             `ctr` with --hosts-dir. nerdctl resolves a company registry's tags itself, unless you name it with --same-for-all"
         ));
         if options.discard_unpacked_layers {
             let note = "--discard-unpacked-layers has no effect without the CRI plugin";
@@ -99,10 +99,8 @@ pub(super) fn targets(
         hosts_dir: &hosts_dir,
         later: &[],
         heading: &format!("{OURS}`, which overwrites changes; `darner teardown` removes it.\n"),
-        fields: hosts::HostFields {
-            ca: ca.as_ref().map(|target| target.path.clone()),
-            has_referrers: false,
-        },
+        fields: options.host_fields(""),
+        sends_credentials: !settings.is_cri_disabled(),
     };
     let HostFilePlan { files, left } = planner.plan();
     for (directory, obstacle) in left {
@@ -244,7 +242,14 @@ pub(crate) fn with_discard(
     discard: bool,
 ) -> Result<Vec<(PathBuf, String)>, PlanError> {
     let settings = read_settings(host)?;
-    let wanted = settings.with(ContainerdKey::DiscardUnpackedLayers(discard))?;
+    let mut wanted = settings.with(ContainerdKey::DiscardUnpackedLayers(discard))?;
+    // EKS names two directories. If containerd keeps layers, it pulls with its transfer service, which would read none of them.
+    if settings.most_directories().len() > 1
+        && settings.reads_lists(None)
+        && !wanted.reads_lists(None)
+    {
+        wanted = wanted.with(ContainerdKey::LocalImagePull)?;
+    }
     Ok(wanted.changed_files(&settings))
 }
 
@@ -411,6 +416,7 @@ fn obstacle_to_adoption(
         later: &[],
         heading: "",
         logins: &[],
+        sends_credentials: true,
         fields: hosts::HostFields::default(),
     };
     let mut left = planner.plan().left.into_iter();

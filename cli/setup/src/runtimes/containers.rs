@@ -13,7 +13,7 @@ use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
 use crate::host::HostRoot;
-use crate::mirror_entries::FIRST_ELEMENT;
+use crate::mirror_entries::{DIGESTS_ELEMENT, FIRST_ELEMENT};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use policy::{SignaturePolicy, Signatures};
@@ -29,7 +29,7 @@ pub(crate) const SETTINGS_ROOT: &str = "/etc/containers";
 pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
 const FILE: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 /// Certificates by host and port.
-const CERTIFICATES: &str = "/etc/containers/certs.d";
+pub(crate) const CERTIFICATES: &str = "/etc/containers/certs.d";
 /// The default port of registries.
 const HTTPS: u16 = 443;
 const PORTS: &str = "\n# These allow pulls of images named with the port. Without them, containers/image would request an\n\
@@ -114,6 +114,7 @@ fn notes(settings: &ContainersSettings, options: &SetupOptions) -> Vec<String> {
                 .to_owned(),
         );
     }
+    notes.extend(options.note_on_tags("Unless you log in at the mirror, its pulls by those tags are not shared, and fail in an outage"));
     let without_port = options.registries.iter().filter(|name| !name.has_port());
     let without_port: Vec<_> = without_port
         .map(RegistryName::as_str)
@@ -209,14 +210,14 @@ impl Obstacle<'_> {
         } else if table.prefix == name {
             format!(
                 "{name} has a table in {file} already and does not use the mirror; add this to it:\n{}",
-                mirror(&location(name, options), options.ca.is_none())
+                mirror(&second_entry(name, options), options.ca.is_none())
             )
         } else {
             format!(
                 "{name} is covered by the table for {} in {file}, which a table of its own would override, and does \
                  not use the mirror; to change that, copy that table for {name}, and add this to it:\n{}",
                 table.prefix,
-                mirror(&location(name, options), options.ca.is_none())
+                mirror(&second_entry(name, options), options.ca.is_none())
             )
         }
     }
@@ -233,7 +234,7 @@ fn table(name: &str, insecure: bool) -> String {
 /// digest begins at the second entry, which serves held signatures.
 fn mirrors(name: &str, is_insecure: bool, options: &SetupOptions) -> String {
     const FOR_TAGS: &str = "pull-from-mirror = \"tag-only\"\n";
-    let (second, is_plain) = (location(name, options), options.ca.is_none());
+    let (second, is_plain) = (second_entry(name, options), options.ca.is_none());
     let first = mirror(&format!("{second}/{FIRST_ELEMENT}"), is_plain);
     let (registry, second) = (mirror(name, is_insecure), mirror(&second, is_plain));
     format!("{first}{FOR_TAGS}{registry}{FOR_TAGS}{second}")
@@ -244,12 +245,27 @@ fn mirror(location: &str, is_insecure: bool) -> String {
     format!("[[registry.mirror]]\nlocation = \"{location}\"\n{insecure}")
 }
 
+/// These programs send a mirror only a login for that mirror.
+fn second_entry(name: &str, options: &SetupOptions) -> String {
+    match location(name, options) {
+        location if options.needs_login_for_tags(name) => format!("{location}/{DIGESTS_ELEMENT}"),
+        location => location,
+    }
+}
+
 fn location(name: &str, options: &SetupOptions) -> String {
     // They refuse images of a mirror with a colon in its path.
     let element = name
         .parse()
         .map_or(name.to_owned(), |name: RegistryName| name.to_path());
     format!("{}/{element}", options.address())
+}
+
+/// The [`location`] of a second entry.
+fn without_element(entry: &str) -> &str {
+    entry
+        .trim_end_matches(DIGESTS_ELEMENT)
+        .trim_end_matches('/')
 }
 
 /// The users of the host, and root and one other user without settings of their own.
@@ -286,13 +302,16 @@ pub(crate) fn outdated(view: HostView<'_>) -> Vec<String> {
     let ours = ours.filter(|_| text.starts_with(OURS));
     let outdated = ours.filter(|table| {
         let insecure = settings.insecure(&table.prefix);
-        let lacks_signatures = |location: &String| match settings.is_signed(&table.prefix, location)
-        {
+        let lacks_signatures = |location: &str| match settings.is_signed(&table.prefix, location) {
             Ok(is_signed) => is_signed && !signatures::has_entry(view.host, location),
             Err(_) => true,
         };
         !insecure.is_ok_and(|insecure| insecure == table.insecure)
-            || table.mirrors.last().is_some_and(lacks_signatures)
+            || table
+                .mirrors
+                .last()
+                .map(|it| without_element(it))
+                .is_some_and(lacks_signatures)
     });
     outdated.map(|table| table.prefix).collect()
 }

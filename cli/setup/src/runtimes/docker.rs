@@ -136,9 +136,9 @@ pub(super) fn targets(
     }
     let ca = options.ca_in(&Path::new(host_files::DIRECTORY).join(options.address()));
     let fields = HostFields {
-        ca: ca.as_ref().map(|target| target.path.clone()),
         // From then on Docker asks for the referrers of most images, and fails without an answer.
         has_referrers: version.is_some_and(|version| version.is_at_least(29, 1)),
+        ..options.host_fields(options.address())
     };
     let plan = |name| {
         let file = host_files::plan(view, options, &settings, name, &fields)?;
@@ -161,6 +161,12 @@ pub(super) fn targets(
             .notes
             .push(PRIVATE_IMAGES_OF_CLASSIC_STORE.to_owned());
     }
+    let cost = "Layers are still shared, but those tags fail in an outage";
+    targets.notes.extend(
+        options
+            .note_on_tags(cost)
+            .filter(|_| reads_host_files(version)),
+    );
     targets.notes.extend(skipped_mirrors(&settings, options));
     if has_key {
         // Last, because it must not apply without the hosts.toml.

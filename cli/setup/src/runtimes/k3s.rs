@@ -11,7 +11,7 @@ use darner_service::config::KNOWN;
 
 use crate::edit::{EditError, yaml};
 use crate::host::{HostRoot, ProgramVersion};
-use crate::mirror_entries::{DIGESTS, FIRST, REDIRECT, plain_address};
+use crate::mirror_entries::{DIGESTS, FIRST, REDIRECT, is_entry_of};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
 use crate::runtimes::containerd::host_list::default_url;
@@ -145,7 +145,7 @@ impl RegistriesYaml {
             let endpoints = yaml::endpoints(text, name).unwrap_or_default();
             endpoints
                 .first()
-                .is_some_and(|url| plain_address(url) == options.mirror)
+                .is_some_and(|url| is_entry_of(url, &options.mirror))
         };
         let mut configured = yaml::configured(text)?;
         let configures_every = configured.iter().any(|name| name == yaml::EVERY);

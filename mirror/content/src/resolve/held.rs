@@ -9,7 +9,9 @@ use darner_mirror_resolve::served_from::ServedFrom;
 use darner_mirror_upstream::{RegistryHealth, UpstreamRefusal};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::outage::choice::{ClaimSource, ClaimedRecord, TagGap, choose_tag, unknown_image};
+use darner_proto::outage::choice::{
+    ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag, unknown_image,
+};
 use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
@@ -153,6 +155,8 @@ impl ResolveCall<'_> {
             Some(listed) => listed.holders_of_tag(tag).await,
             None => Vec::new(),
         };
+        let me = &service.0.public.parts().swarm.me().id;
+        let has_other_holders = holders.iter().any(|it| it.id != *me);
         let question = ClaimQuestion {
             wants_private: !holders.is_empty(),
             ..ClaimQuestion::new(repository, &Reference::Tag(tag.clone()))
@@ -164,12 +168,16 @@ impl ResolveCall<'_> {
             join(service.0.resolver.search_tag(&question, holders), is_open).await;
         claims.retain(|it| is_open || !it.1.is_private());
         if listed.is_some() || self.facts.may_have_account() {
-            claims.extend(
-                service
-                    .private_claims(repository, tag)
-                    .into_iter()
-                    .map(|it| (ClaimSource::Own, it)),
-            );
+            for mut claim in service.private_claims(repository, tag) {
+                // Another holder may have pulled a newer image, and does not say so now.
+                if let TagClaim::Record(record) = &mut claim
+                    && has_other_holders
+                    && !is_open
+                {
+                    record.weight = RecordWeight::Expired;
+                }
+                claims.push((ClaimSource::Own, claim));
+            }
         }
         claims
     }

@@ -43,6 +43,8 @@ pub(crate) struct HostFilePlanner<'a> {
     pub(crate) fields: HostFields,
     /// The hosts for which containerd's settings have a login.
     pub(crate) logins: &'a [RegistryName],
+    /// False if the files are for nerdctl, which sends a mirror only a login for that mirror.
+    pub(crate) sends_credentials: bool,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +71,10 @@ impl HostFilePlanner<'_> {
             let own = theirs.iter().filter(|it| !it.is_default());
             own.map(|it| it.registry.as_str())
                 .chain(self.logins_under_default(&root, &theirs))
+                .chain(
+                    self.same_for_all()
+                        .filter(|name| theirs.iter().all(|it| it.registry != *name)),
+                )
                 .chain([DEFAULT_DIRECTORY])
                 .collect()
         };
@@ -97,6 +103,16 @@ impl HostFilePlanner<'_> {
             }
         }
         plan
+    }
+
+    /// The registries that need a directory of their own, since the mirror does not know that it may resolve their tags.
+    fn same_for_all(&self) -> impl Iterator<Item = &str> {
+        let names = self
+            .options
+            .same_for_all
+            .iter()
+            .filter(|_| !self.sends_credentials);
+        names.map(RegistryName::as_str)
     }
 
     fn logins_that_may_change_tags(&self) -> impl Iterator<Item = &str> {
@@ -248,7 +264,15 @@ impl HostFilePlanner<'_> {
                 after: String::new(),
             };
         }
-        list.mirror_tables(registry, mirror, &self.fields)
+        if self.sends_credentials {
+            return list.mirror_tables(registry, mirror, &self.fields);
+        }
+        let mirror = if place.is_default() {
+            format!("{mirror}{DIGESTS}")
+        } else {
+            self.options.mirror_without_login(registry)
+        };
+        list.mirror_tables(registry, &mirror, &self.fields)
     }
 }
 

@@ -275,8 +275,8 @@ impl HostList {
 
     /// The mirror's two entries for the directory of `registry`.
     ///
-    /// containerd follows a redirect with the first entry's settings, so without the certificates in `_default`. That entry
-    /// must not name them: on plain HTTP, it would make containerd fall back to plain HTTP for the registry too.
+    /// containerd follows a redirect with the first entry's settings, so without the certificates in `_default`.  On plain
+    /// HTTP, naming them there would make containerd fall back to plain HTTP for the registry too.
     pub(crate) fn mirror_tables(
         &self,
         registry: &str,

@@ -34,6 +34,7 @@ const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
 const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
 /// Makes containerd remove a layer from its content store once it is unpacked.
 pub(crate) const DISCARD: &str = "discard_unpacked_layers";
+const LOCAL_PULL: &str = "use_local_image_pull";
 const DISCARD_OF_BARE: &edit::Path = &["plugins", BARE, "containerd"];
 const DISCARD_OF_CRI: &edit::Path = &["plugins", CRI, "containerd"];
 const DISCARD_OF_IMAGES: &edit::Path = &["plugins", IMAGES];
@@ -44,6 +45,8 @@ pub(super) enum ContainerdKey<'a> {
     /// The directory of hosts.toml files.
     ConfigPath(&'a str),
     DiscardUnpackedLayers(bool),
+    /// Makes 2.1 and later pull with the CRI's own code, as earlier releases do.
+    LocalImagePull,
 }
 
 impl ContainerdKey<'_> {
@@ -51,6 +54,7 @@ impl ContainerdKey<'_> {
         match self {
             Self::ConfigPath(_) => edit::CONFIG_PATH,
             Self::DiscardUnpackedLayers(_) => DISCARD,
+            Self::LocalImagePull => LOCAL_PULL,
         }
     }
 
@@ -58,6 +62,7 @@ impl ContainerdKey<'_> {
         match self {
             Self::ConfigPath(directory) => directory.into(),
             Self::DiscardUnpackedLayers(discard) => discard.into(),
+            Self::LocalImagePull => true.into(),
         }
     }
 
@@ -66,7 +71,7 @@ impl ContainerdKey<'_> {
         match (self, rules) {
             (Self::ConfigPath(_), _) => &["registry"],
             (Self::DiscardUnpackedLayers(_), MergeRules::Replace) => &["containerd"],
-            (Self::DiscardUnpackedLayers(_), _) => &[],
+            (Self::DiscardUnpackedLayers(_) | Self::LocalImagePull, _) => &[],
         }
     }
 
@@ -80,6 +85,7 @@ impl ContainerdKey<'_> {
             }
             (Self::ConfigPath(_), Some(2)) => &[&[OF_CRI]],
             (Self::ConfigPath(_), Some(_)) => &[&[OF_IMAGES]],
+            (Self::LocalImagePull, _) => &[&[DISCARD_OF_IMAGES]],
             (_, None | Some(1)) => &[&[DISCARD_OF_BARE, DISCARD_OF_IMAGES]],
             (_, Some(2)) => &[&[DISCARD_OF_CRI, DISCARD_OF_IMAGES]],
             (_, Some(_)) => &[&[DISCARD_OF_IMAGES]],
@@ -350,7 +356,7 @@ impl ContainerdSettings {
         let images = rules.section(&self.files);
         let registry = section(&images, "registry");
         let defaults = [
-            ("use_local_image_pull", Value::from(false)),
+            (LOCAL_PULL, Value::from(false)),
             (DISCARD, false.into()),
             ("disable_snapshot_annotations", true.into()),
             ("image_pull_with_sync_fs", false.into()),
@@ -463,7 +469,12 @@ impl ContainerdSettings {
         let before = sections(&self.files);
         let mut wanted = before.clone();
         for (section, rules) in wanted.iter_mut().zip(&self.rules) {
-            edit::with_key(section, key.table(*rules), key.name(), &key.value());
+            if !matches!(
+                (key, rules),
+                (ContainerdKey::LocalImagePull, MergeRules::Replace)
+            ) {
+                edit::with_key(section, key.table(*rules), key.name(), &key.value());
+            }
         }
         if wanted == before {
             return Ok(self.clone());

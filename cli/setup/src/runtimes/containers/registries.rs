@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use super::{FILE, HostUser};
+use super::{FILE, HostUser, without_element};
 use crate::edit::EditError;
 use crate::host::HostRoot;
 use crate::plan::{HostView, PlanError};
@@ -138,9 +138,12 @@ impl RegistryTables {
 
     /// Whether the tables in force name this mirror for the registry.
     pub(super) fn name_mirror(&self, location: &str, registry: &str) -> bool {
-        let location = location.to_owned();
         self.in_all(registry, |table| {
-            !table.blocked && table.mirrors.contains(&location)
+            !table.blocked
+                && table
+                    .mirrors
+                    .iter()
+                    .any(|it| without_element(it) == location)
         })
     }
 

@@ -107,7 +107,11 @@ pub(super) fn plan(
     Ok(match admitted {
         Ok(list) => HostFile::Write(TargetFile {
             path,
-            edit: Edit::Hosts(list.mirror_tables(registry, &options.mirror, fields)),
+            edit: Edit::Hosts(list.mirror_tables(
+                registry,
+                &options.mirror_without_login(registry),
+                fields,
+            )),
         }),
         Err(obstacle) => HostFile::Foreign {
             names_hosts: names_hosts(&theirs),
@@ -157,7 +161,8 @@ fn text(
     fields: &HostFields,
     certificates: &HostList,
 ) -> String {
-    let AddedTables { before, after } = certificates.mirror_tables(name, &options.mirror, fields);
+    let AddedTables { before, after } =
+        certificates.mirror_tables(name, &options.mirror_without_login(name), fields);
     let certificates = &certificates.text();
     let others = settings.mirrors.iter().filter(|_| name == HUB);
     let others = others.filter(|mirror| !json::is_same_mirror(mirror, &options.mirror));

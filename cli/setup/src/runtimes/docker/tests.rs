@@ -30,6 +30,8 @@ fn options(registries: &[&str]) -> SetupOptions {
             .map(|name| name.parse().unwrap())
             .collect(),
         only: false,
+        same_for_all: Vec::new(),
+        wants_plain_http: true,
         adopt: crate::Adoption::None,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
