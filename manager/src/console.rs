@@ -139,6 +139,7 @@ static ROUTES: LazyLock<Vec<ConsoleRoute>> = LazyLock::new(|| {
         page!(post "/webhooks/{name}/remove", triggers::remove_hook => webhooks::remove, in "/schedules"),
         page!(get "/clusters", clusters::list => clusters::list, in "/clusters"),
         page!(get "/clusters/{name}", clusters::show => clusters::show, in "/clusters"),
+        page!(get "/clusters/{name}/registry", clusters::edit_registry => clusters::replace, in "/clusters"),
         page!(get "/new/cluster", clusters::new => clusters::create, in "/clusters"),
         page!(post "/clusters", clusters::create => clusters::create, in "/clusters"),
         page!(post "/clusters/{name}/members", clusters::set_members => clusters::replace, in "/clusters"),

@@ -156,7 +156,7 @@ impl Api {
             imports: Imports::new(database.clone(), members.clone()),
             members,
             clusters,
-            pulls: PullHistory::new(database.clone()),
+            pulls: PullHistory::new(database.clone(), images.clone()),
             sites: ReportedSites::default(),
             schedules: Schedules::new(database.clone(), jobs.clone()),
             jobs,

@@ -19,7 +19,7 @@ use darner_service::clock::now_ms;
 
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase};
-use crate::images::Visibility;
+use crate::images::{ImageCatalogHandle, Visibility};
 use crate::membership::MemberKey;
 
 mod disk_rows;
@@ -45,11 +45,22 @@ const MAX_RUNNING: usize = 20_000;
 #[derive(Debug, Clone)]
 pub struct PullHistory {
     database: ManagerDatabase,
+    images: ImageCatalogHandle,
 }
 
 impl PullHistory {
-    pub fn new(database: ManagerDatabase) -> Self {
-        Self { database }
+    pub fn new(database: ManagerDatabase, images: ImageCatalogHandle) -> Self {
+        Self { database, images }
+    }
+
+    fn shows(&self, visibility: Visibility, name: &str) -> bool {
+        !self.images.with_state(|it| it.hides_name(visibility, name))
+    }
+
+    fn shows_pull(&self, visibility: Visibility, pull: &PullView) -> bool {
+        !self
+            .images
+            .with_state(|it| it.hides(visibility, &pull.record.repository))
     }
 
     /// Pulls without their layers.
@@ -72,9 +83,24 @@ impl PullHistory {
         shape: fn(PullView) -> PullView,
     ) -> Result<Vec<PullView>, DatabaseError> {
         let mut connection = self.database.read().await?;
-        let found =
-            record_rows::list(&mut connection, visibility, filter, limit, shape, now_ms()).await;
-        found.map_err(|error| self.database.failed(error))
+        let (mut filter, mut shown) = (filter.clone(), Vec::new());
+        loop {
+            let found =
+                record_rows::list(&mut connection, visibility, &filter, limit, shape, now_ms())
+                    .await;
+            let found = found.map_err(|error| self.database.failed(error))?;
+            let is_last = found.len() < limit;
+            filter.after = found.last().map(|it| filter.sort_key(&it.record));
+            shown.extend(
+                found
+                    .into_iter()
+                    .filter(|it| self.shows_pull(visibility, it)),
+            );
+            if is_last || shown.len() >= limit {
+                shown.truncate(limit);
+                return Ok(shown);
+            }
+        }
     }
 
     /// The pulls and preheats in progress on all nodes.
@@ -107,7 +133,8 @@ impl PullHistory {
     ) -> Result<Option<PullView>, DatabaseError> {
         let mut connection = self.database.read().await?;
         let found = record_rows::get(&mut connection, visibility, id, now_ms()).await;
-        found.map_err(|error| self.database.failed(error))
+        let found = found.map_err(|error| self.database.failed(error))?;
+        Ok(found.filter(|it| self.shows_pull(visibility, it)))
     }
 
     /// The savings of a period, with the `limit` repositories that saved most.
@@ -127,7 +154,8 @@ impl PullHistory {
             period,
             limit + 1,
         );
-        let by_name = by_name.await.map_err(failed)?;
+        let mut by_name = by_name.await.map_err(failed)?;
+        by_name.retain(|it| self.shows(visibility, &it.name));
         let by_hour = total_rows::traffic_by_hour(&mut connection, period).await;
         Ok(Savings::new(
             period,
@@ -170,7 +198,9 @@ impl PullHistory {
                 "is_private =",
                 (visibility == Visibility::Public).then_some(0_i64),
             );
-        self.samples(visibility, conditions).await
+        let mut samples = self.samples(visibility, conditions).await?;
+        samples.retain(|it| visibility == Visibility::All || !it.private);
+        Ok(samples)
     }
 
     async fn samples(
@@ -180,7 +210,11 @@ impl PullHistory {
     ) -> Result<Vec<WaitSample>, DatabaseError> {
         let mut connection = self.database.read().await?;
         let found = wait_rows::latest(&mut connection, visibility, conditions).await;
-        found.map_err(|error| self.database.failed(error))
+        let mut found = found.map_err(|error| self.database.failed(error))?;
+        for sample in &mut found {
+            sample.private |= !self.shows(visibility, &sample.repository);
+        }
+        Ok(found)
     }
 
     /// The `limit` registries and causes with the most bypassing pulls.
@@ -204,7 +238,7 @@ impl PullHistory {
         ))
     }
 
-    /// Those of `nodes` that have sent no report, as earlier versions do not. The first report has the node's disk.
+    /// Those of `nodes` that have sent no report. The first report has the node's disk.
     pub async fn silent(&self, mut nodes: Vec<MemberKey>) -> Result<Vec<MemberKey>, DatabaseError> {
         let mut connection = self.database.read().await?;
         let members: Vec<_> = nodes.iter().map(disk_rows::member_text).collect();
@@ -231,7 +265,8 @@ impl PullHistory {
                 found.map_err(|error| self.database.failed(error))?
             {
                 usage.keep(usize::MAX, |item| {
-                    visibility == Visibility::All || !item.private
+                    visibility == Visibility::All
+                        || !item.private && self.shows(visibility, &item.name)
                 });
                 return Ok(Some(DiskView::new(id.to_string(), reported_ms, usage)));
             }

@@ -4,11 +4,13 @@
 //! change something also need the session's `X-CSRF-Token`, which pages of other sites cannot know. Credentials in URLs
 //! are ignored.
 
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use darner_api::users::UserRole;
+use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
 use crate::operations::problem::Problem;
@@ -51,12 +53,57 @@ pub(crate) async fn authorize(
     match allowed {
         Err(problem) => problem.into_response(),
         Ok(caller) => {
-            if let Some(caller) = caller {
+            let entitlement = caller.map(|caller| {
+                let entitlement = Entitlement::new(&api, request.headers(), &caller);
                 request.extensions_mut().insert(caller);
-            }
+                entitlement
+            });
             let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
-            response.unwrap_or_else(|_| timeout_problem().into_response())
+            Entitlement::guard(
+                entitlement,
+                response.unwrap_or_else(|_| timeout_problem().into_response()),
+            )
         }
+    }
+}
+
+/// The credential and the role with which a request was admitted.
+#[derive(Clone)]
+pub(crate) struct Entitlement {
+    api: Api,
+    headers: HeaderMap,
+    role: UserRole,
+}
+
+impl Entitlement {
+    pub(crate) fn new(api: &Api, headers: &HeaderMap, caller: &ApiCaller) -> Self {
+        Self {
+            api: api.clone(),
+            headers: headers.clone(),
+            role: caller.role,
+        }
+    }
+
+    /// An account may be lowered or removed while its event stream is open. The stream then ends before its next event.
+    pub(crate) fn guard(entitlement: Option<Self>, response: Response) -> Response {
+        let kind = response.headers().get(header::CONTENT_TYPE);
+        let Some(entitlement) =
+            entitlement.filter(|_| kind.is_some_and(|it| it == "text/event-stream"))
+        else {
+            return response;
+        };
+        response.map(|events| {
+            Body::from_stream(
+                events
+                    .into_data_stream()
+                    .take_while(move |_| entitlement.clone().holds()),
+            )
+        })
+    }
+
+    async fn holds(self) -> bool {
+        let caller = timeout(RESPONSE_TIMEOUT, identify(&self.api, &self.headers)).await;
+        matches!(caller, Ok(Ok(caller)) if caller.role == self.role)
     }
 }
 

@@ -33,8 +33,16 @@ pub(super) async fn show(
     visit: PageVisit,
     listing: Result<ListQuery<AuditQuery>, Problem>,
 ) -> Response {
+    let listing = match listing {
+        Ok(listing) => listing,
+        Err(problem) => return visit.problem(&problem),
+    };
+    let frame = || ConsolePage {
+        title: "Audit log".to_owned(),
+        filters: listing.filters(FILTERS),
+        ..ConsolePage::default()
+    };
     let listed = async {
-        let listing = listing?;
         let lines = operations::log::list(&api, visit.authorized()?, listing.query.clone()).await?;
         let mut details = Vec::new();
         for line in &lines.items {
@@ -43,14 +51,12 @@ pub(super) async fn show(
                 previous_state(&api, line).await?.as_deref(),
             ));
         }
-        Ok(ConsolePage {
-            title: "Audit log".to_owned(),
-            filters: listing.filters(FILTERS),
-            main: main(&lines, &details, &listing.path()),
-            ..ConsolePage::default()
-        })
+        Ok(main(&lines, &details, &listing.path()))
     };
-    visit.result(listed.await)
+    match listed.await {
+        Ok(main) => visit.page(&ConsolePage { main, ..frame() }),
+        Err(problem) => visit.rejected(&problem, frame()),
+    }
 }
 
 fn main(lines: &List<AuditLine>, details: &[Vec<String>], path: &str) -> Markup {

@@ -1,23 +1,28 @@
-//! Clusters and their rules. Every form changes one part of a cluster, and only if the cluster
-//! still has the version that the page has shown.
+//! Clusters and their rules. Every form changes one part of a cluster.
+//!
+//! Another administrator may change the cluster while a form is open. Blocks are then merged. Any other form comes back
+//! with its input, below the present settings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use axum::response::Response;
 use darner_api::clusters::{ClusterSettings, MemberRule, NewCluster, RegistryRule, StoredCluster};
 use darner_api::name::Name;
 use darner_service::values;
 use maud::{Markup, html};
+use serde::Deserialize;
 
 use super::confirm::confirm_button_with;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
-use super::search::{ListQuery, SortKeys};
+use super::search::{ListQuery, SortKeys, link};
 use super::text;
+use crate::api::extract::Query;
 use crate::clusters::assignment::DEFAULT;
 use crate::clusters::passwords::RegistryPasswords;
 use crate::operations::named::ResourceChange;
@@ -26,6 +31,8 @@ use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 const AT: &str = "/clusters";
+/// The hidden field with the blocks, or the registry's name, with which a form was filled in.
+const WAS: &str = "was";
 
 const SORTS: SortKeys<StoredCluster> = &[
     ("Name", |it| it.name.as_str().into()),
@@ -141,7 +148,7 @@ fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettin
     ];
     let rows = cluster.rules.upstreams.iter().map(|rule| {
         [
-            html! { (rule.registry) },
+            html! { @if visit.may(operations::clusters::replace) { a href=(link(&format!("{AT}/{}/registry", of.0), "registry", &rule.registry)) { (rule.registry) } } @else { (rule.registry) } },
             html! { (rule.url.as_deref().unwrap_or("the registry's own")) },
             html! { @for mirror in &rule.mirrors { (mirror) br; } @if rule.mirrors.is_empty() { "–" } },
             html! { (tags(rule)) },
@@ -183,11 +190,9 @@ fn tags(rule: &RegistryRule) -> String {
 fn login(rule: &RegistryRule) -> String {
     let user = rule.username.as_ref().map(|user| format!("as {user}"));
     let ca = rule.ca.is_some().then(|| "own CAs".to_owned());
-    let seen = "seeds see clients' passwords".to_owned();
-    let seen = rule.seeds_see_passwords.then_some(seen);
     let kept = "private content stays on its node".to_owned();
     let kept = rule.keep_private_on_node.then_some(kept);
-    or_dash([user, ca, kept, seen].into_iter().flatten().collect())
+    or_dash([user, ca, kept].into_iter().flatten().collect())
 }
 
 fn or_dash(parts: Vec<String>) -> String {
@@ -226,50 +231,105 @@ fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -
         @for part in parts.into_iter().filter(has) {
             details {
                 summary { (part.title()) }
-                (part.form(of, cluster).show(visit, &SubmittedForm::default()))
+                (part.form(of, cluster, "").show(visit, &SubmittedForm::default()))
             }
         }
     }
 }
 
-fn registry() -> Vec<FormField> {
+fn registry(rule: &RegistryRule) -> Vec<FormField> {
+    let time = |seconds: Option<u32>| {
+        seconds.map(|it| values::show_duration(Duration::from_secs(it.into())))
+    };
     vec![
         FormField::text("registry", "Registry")
+            .value(&rule.registry)
             .required()
-            .hint("the name that clients use; this replaces its previous settings"),
+            .hint("the name that clients use"),
         FormField::text("url", "URL")
+            .optional_value(rule.url.as_ref())
             .hint("https://host[:port][/prefix]; not needed for well-known registries"),
         FormField::lines("mirrors", "Mirrors, one per line")
+            .value(rule.mirrors.join("\n"))
             .hint("URLs that are tried first, in this order"),
         FormField::text("token_service", "Token service")
+            .optional_value(rule.token_service.as_ref())
             .hint("its URL, if it is not at the registry's own host"),
-        FormField::lines("ca", "CA certificates, PEM"),
+        FormField::lines("ca", "CA certificates, PEM").optional_value(rule.ca.as_ref()),
         FormField::text("tag_ttl", "Time that a tag stays fresh")
+            .optional_value(time(rule.tag_ttl_seconds))
             .hint("such as 60s; at most a day"),
         FormField::text(
             "tag_stale",
             "Time that a stale tag is served while the registry is unreachable",
         )
+        .optional_value(time(rule.tag_stale_seconds))
         .hint("such as 24h"),
         FormField::text(
             "keep_removed",
             "Time that content removed from the registry is still served",
         )
+        .optional_value(time(rule.keep_removed_seconds))
         .hint("such as 30d"),
         FormField::number(
             "max_connections",
             "Maximum connections of a node",
             "1",
             "1024",
-        ),
-        FormField::text("username", "User that seeds log in as"),
+        )
+        .optional_value(rule.max_connections),
+        FormField::text("username", "User that seeds log in as")
+            .optional_value(rule.username.as_ref()),
         FormField::new_password("password", "Password of that user")
             .hint("may be empty if URL and user stay the same; it is not shown again"),
         FormField::checkbox("keep_private_on_node", "Keep private content on its node")
+            .optional_value(rule.keep_private_on_node.then_some("on"))
             .hint("every node then reads private images from the registry"),
-        FormField::checkbox("seeds_see_passwords", "Seeds see clients' passwords")
-            .hint("only for nodes of earlier versions"),
     ]
+}
+
+fn rule_for<'a>(cluster: &'a ClusterSettings, registry: &str) -> Option<&'a RegistryRule> {
+    cluster
+        .rules
+        .upstreams
+        .iter()
+        .find(|it| it.registry.eq_ignore_ascii_case(registry))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct RegistryQuery {
+    registry: String,
+}
+
+/// The form for a registry that has settings, with those settings.
+pub(super) async fn edit_registry(
+    State(api): State<Api>,
+    visit: PageVisit,
+    Path(name): Path<String>,
+    query: Result<Query<RegistryQuery>, Problem>,
+) -> Response {
+    let page = async {
+        let Query(RegistryQuery { registry }) = query?;
+        let StoredCluster {
+            settings, version, ..
+        } = operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
+        rule_for(&settings, &registry).ok_or_else(|| Problem::no_such("registry", &registry))?;
+        let form = ClusterPart::Registry.form((&name, version), &settings, &registry);
+        Ok(ConsolePage {
+            title: format!("Registry {registry} of cluster {name}"),
+            main: form.show(&visit, &SubmittedForm::default()),
+            ..ConsolePage::default()
+        })
+    };
+    visit.result(page.await)
+}
+
+/// Applies to `blocks` what the user has changed in the form's list.
+fn merge_blocks(blocks: &mut Vec<String>, submitted: &SubmittedForm) {
+    let (was, now) = (lines(submitted, WAS), lines(submitted, "blocked"));
+    let (before, after): (BTreeSet<_>, BTreeSet<_>) = (was.iter().collect(), now.iter().collect());
+    blocks.retain(|it| !before.contains(it) || after.contains(it));
+    blocks.extend(now.iter().filter(|it| !before.contains(it)).cloned());
 }
 
 fn limits(cluster: &ClusterSettings) -> Vec<FormField> {
@@ -335,7 +395,11 @@ fn seconds(submitted: &SubmittedForm, name: &str) -> Result<Option<u32>, Problem
 }
 
 fn lines(submitted: &SubmittedForm, name: &str) -> Vec<String> {
-    let words = submitted.get(name).split_whitespace();
+    let lines = submitted
+        .get(name)
+        .lines()
+        .filter_map(|line| line.split('#').next());
+    let words = lines.flat_map(str::split_whitespace);
     words.map(str::to_owned).collect()
 }
 
@@ -372,7 +436,6 @@ fn registry_of(submitted: &SubmittedForm) -> Result<RegistryRule, Problem> {
         max_connections: submitted.optional("max_connections")?,
         username: given(submitted, "username"),
         keep_private_on_node: given(submitted, "keep_private_on_node").is_some(),
-        seeds_see_passwords: given(submitted, "seeds_see_passwords").is_some(),
     })
 }
 
@@ -440,15 +503,25 @@ impl ClusterPart {
         }
     }
 
-    fn form(self, (name, version): ClusterVersion<'_>, cluster: &ClusterSettings) -> ConsoleForm {
-        let (part, fields) = match self {
-            Self::Members => ("members", members(cluster)),
-            Self::Limits => ("limits", limits(cluster)),
-            Self::Blocked => ("blocked", blocked(cluster)),
-            Self::Registry | Self::NoRegistry => ("registries", registry()),
+    /// `edited` is the registry whose settings fill the form.
+    fn form(
+        self,
+        (name, version): ClusterVersion<'_>,
+        cluster: &ClusterSettings,
+        edited: &str,
+    ) -> ConsoleForm {
+        let (part, fields, was) = match self {
+            Self::Members => ("members", members(cluster), String::new()),
+            Self::Limits => ("limits", limits(cluster), String::new()),
+            Self::Blocked => ("blocked", blocked(cluster), cluster.rules.blocked.join(" ")),
+            Self::Registry | Self::NoRegistry => {
+                let rule = rule_for(cluster, edited).cloned().unwrap_or_default();
+                ("registries", registry(&rule), rule.registry)
+            }
         };
         ConsoleForm::new(format!("{AT}/{name}/{part}"), "Save")
             .hidden("version", version)
+            .hidden(WAS, was)
             .with(fields)
     }
 
@@ -466,9 +539,18 @@ impl ClusterPart {
                 limits.download = rate(submitted, "download", limits.download)?;
                 limits.upstream = rate(submitted, "upstream", limits.upstream)?;
             }
-            Self::Blocked => cluster.rules.blocked = lines(submitted, "blocked"),
+            Self::Blocked => merge_blocks(&mut cluster.rules.blocked, submitted),
             Self::Registry => {
                 let rule = registry_of(submitted)?;
+                if rule_for(cluster, &rule.registry).is_some()
+                    && !submitted.get(WAS).eq_ignore_ascii_case(&rule.registry)
+                {
+                    let why = format!(
+                        "{} has settings already. To change them, click its name in the table.",
+                        rule.registry
+                    );
+                    return Err(Problem::new(StatusCode::CONFLICT, why));
+                }
                 let password = submitted.raw("password");
                 if !password.is_empty() {
                     passwords = RegistryPasswords::one(&rule.registry, password);
@@ -492,17 +574,24 @@ async fn change(
     api: Api,
     visit: PageVisit,
     name: String,
-    submitted: SubmittedForm,
+    mut submitted: SubmittedForm,
 ) -> Response {
     let changed = async {
-        let change =
-            ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
+        let version = match part {
+            ClusterPart::Blocked => {
+                operations::clusters::show(&api, visit.authorized()?, name.clone())
+                    .await?
+                    .version
+            }
+            _ => submitted.number("version")?,
+        };
+        let change = ResourceChange::in_path(&visit.caller, &name, Some(version))?;
         operations::clusters::edit(&api, visit.authorized()?, &change, |cluster| {
             part.change(&submitted, cluster)
         })
         .await
     };
-    let Err(problem) = changed.await else {
+    let Err(mut problem) = changed.await else {
         return see_other(&format!("{AT}/{name}"));
     };
     let found = async { operations::clusters::show(&api, visit.authorized()?, name.clone()).await };
@@ -510,10 +599,16 @@ async fn change(
         Ok(StoredCluster {
             settings, version, ..
         }) => {
-            let form = part.form((&name, version), &settings);
+            if problem.status() == StatusCode::PRECONDITION_FAILED {
+                let why = "Someone has changed this cluster since the form was opened. Its present settings are below. Check your input against them, and save again.";
+                problem = Problem::new(problem.status(), why);
+                submitted.forget("version");
+            }
+            let of = (&*name, version);
+            let form = part.form(of, &settings, submitted.get(WAS));
             let page = ConsolePage {
                 title: format!("{} of cluster {name}", part.title()),
-                main: form.show(&visit, &submitted),
+                main: html! { (facts(&settings)) (registries(&visit, of, &settings)) (form.show(&visit, &submitted)) },
                 ..ConsolePage::default()
             };
             visit.rejected(&problem, page)

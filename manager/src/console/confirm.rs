@@ -50,6 +50,11 @@ const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
         result: "Each node removes the image and the layers that no other image needs, at once or when it returns. The next pull reads the image from the registry again.",
     },
     ConfirmedAction {
+        path: "/pins/{name}/remove",
+        title: "Remove the pin {}",
+        result: "Nodes may evict its images, and new nodes no longer load them.",
+    },
+    ConfirmedAction {
         path: "/schedules/{name}/remove",
         title: "Remove the schedule {}",
         result: "It starts no further jobs. The jobs that it has started stay.",

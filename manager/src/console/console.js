@@ -26,7 +26,10 @@ function become(old, fresh) {
 function follow(main) {
   const source = new EventSource(location.href);
   const state = document.getElementById("state");
+  let lost;
   source.addEventListener("main", (event) => {
+    clearTimeout(lost);
+    lost = undefined;
     const fresh = document.createElement("template");
     fresh.innerHTML = event.data;
     const holder = main.cloneNode(false);
@@ -39,6 +42,13 @@ function follow(main) {
     if (state) state.textContent = "Ended";
   });
   source.onerror = () => {
+    // Each stream ends after a minute, and the next one begins a second later.
+    lost ??= setTimeout(() => {
+      for (const banner of main.querySelectorAll(".health")) {
+        banner.className = "health warning";
+        banner.textContent = "The manager does not answer, so the cluster's state is unknown.";
+      }
+    }, 5000);
     if (state) state.textContent = source.readyState === EventSource.CLOSED ? "Not live: load the page again" : "Connecting";
   };
   addEventListener("pagehide", () => source.close());
@@ -46,6 +56,10 @@ function follow(main) {
 
 const main = document.querySelector("[data-live]");
 if (main) follow(main);
+
+// Reloading the result of a form would send that form again.
+const result = document.querySelector("[data-result-of]");
+if (result) history.replaceState(null, "", result.dataset.resultOf);
 
 // The link of a first start has its secret behind "#", where no server and no log sees it.
 const secret = document.querySelector("input[data-fragment]");

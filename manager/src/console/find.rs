@@ -138,7 +138,7 @@ async fn named_rows(
     ];
     let mut rows = Vec::new();
     for (kind, path, mut names) in kinds {
-        names.retain(|name| name.contains(wanted));
+        names.retain(|name| name.to_lowercase().contains(&wanted.to_lowercase()));
         names.sort_by_key(|name| name != wanted);
         for name in names.iter().take(RESULTS) {
             rows.push([

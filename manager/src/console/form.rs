@@ -70,15 +70,16 @@ impl ConsoleForm {
     /// The form, with what was `submitted` before.
     pub(super) fn show(&self, visit: &PageVisit, submitted: &SubmittedForm) -> Markup {
         html! {
-            form.fields method="post" action=(self.action) {
-                (visit.csrf())
-                @for (name, value) in &self.hidden {
-                    input type="hidden" name=(name) value=(submitted.sent(name).unwrap_or(value));
+                    // After Back, a browser would put old input beside the hidden fields of a newer page.
+        form.fields method="post" action=(self.action) autocomplete="off" {
+                        (visit.csrf())
+                        @for (name, value) in &self.hidden {
+                            input type="hidden" name=(name) value=(submitted.sent(name).unwrap_or(value));
+                        }
+                        @for field in &self.fields { (field.show(submitted)) }
+                        button { (self.button) }
+                    }
                 }
-                @for field in &self.fields { (field.show(submitted)) }
-                button { (self.button) }
-            }
-        }
     }
 }
 
@@ -152,6 +153,10 @@ impl FormField {
         self
     }
 
+    pub(super) fn optional_value(self, value: Option<impl ToString>) -> Self {
+        self.value(value.map(|it| it.to_string()).unwrap_or_default())
+    }
+
     pub(super) fn required(mut self) -> Self {
         self.required = true;
         self
@@ -177,7 +182,7 @@ impl FormField {
             // Browsers do not send unchecked checkboxes.
             return html! {
                 label.tick for=(name) {
-                    input id=(name) name=(name) type="checkbox" checked[submitted.sent(name).is_some()] aria-describedby=[hint];
+                    input id=(name) name=(name) type="checkbox" checked[submitted.sent(name).is_some() || submitted.is_empty() && !self.value.is_empty()] aria-describedby=[hint];
                     " " (label)
                 }
                 (self.hint_below())

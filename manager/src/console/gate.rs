@@ -41,6 +41,15 @@ impl SubmittedForm {
         self.0.get(name)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Lets the form show its own value in this field.
+    pub(super) fn forget(&mut self, name: &str) {
+        self.0.remove(name);
+    }
+
     /// All fields as typed.
     pub(super) fn all(&self) -> impl Iterator<Item = (&String, &String)> {
         self.0.iter()
@@ -113,9 +122,13 @@ pub(super) async fn authorize(
             if let Some(confirmation) = super::confirm::confirmation_page(path.as_str(), &request) {
                 return confirmation;
             }
+            let entitlement = caller
+                .as_ref()
+                .map(|it| access::Entitlement::new(&api, request.headers(), it));
             let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
-            response
-                .unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::timeout_problem()))
+            let response = response
+                .unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::timeout_problem()));
+            access::Entitlement::guard(entitlement, response)
         }
         Ok(Err(problem)) if problem.status() == StatusCode::UNAUTHORIZED => {
             let wanted = wanted.filter(|_| method == Method::GET).unwrap_or_default();

@@ -112,10 +112,6 @@ impl PageVisit {
 
     /// Serves the page of a form again, with what was typed, and why it was rejected.
     pub(super) fn rejected(&self, problem: &Problem, page: ConsolePage) -> Response {
-        // The form is for an earlier version of what it changes.
-        if problem.status() == StatusCode::PRECONDITION_FAILED {
-            return self.problem(problem);
-        }
         let main = html! {
             p role="alert" { (problem.detail()) }
             (page.main)
@@ -157,14 +153,32 @@ impl PageVisit {
         self,
         api: &Api,
         listing: Result<ListQuery<Q>, Problem>,
-        render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
+        mut render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
     ) -> Response
     where
         Q: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
-        match listing {
-            Ok(listing) => self.live(api, listing, render).await,
+        let listing = match listing {
+            Ok(listing) if self.is_stream => return self.live(api, listing, render).await,
+            Ok(listing) => listing,
+            Err(problem) => return self.problem(&problem),
+        };
+        match render(api.clone(), self.clone(), listing.clone()).await {
+            Ok(page) => document(Some(&self), &page, true, StatusCode::OK),
+            // The page without filters has their form, with what was typed.
+            Err(problem) if problem.status() == StatusCode::BAD_REQUEST => {
+                let page = render(api.clone(), self.clone(), listing.without_filters())
+                    .await
+                    .unwrap_or_default();
+                self.rejected(
+                    &problem,
+                    ConsolePage {
+                        main: html! {},
+                        ..page
+                    },
+                )
+            }
             Err(problem) => self.problem(&problem),
         }
     }
@@ -232,7 +246,7 @@ fn document(
                         div.actions { (page.actions) }
                     }
                     (page.filters)
-                    div data-live[live] { (page.main) }
+                    div data-live[live] data-result-of=[visit.filter(|_| status == StatusCode::CREATED).map(|it| it.at)] { (page.main) }
                     (page.forms)
                 }
             }

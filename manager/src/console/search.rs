@@ -2,6 +2,7 @@
 //! contains them.
 
 use axum::extract::FromRequestParts;
+use axum::http::Uri;
 use axum::http::request::Parts;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
@@ -21,6 +22,8 @@ use crate::operations::problem::Problem;
 pub(super) struct ListQuery<T> {
     /// The query for the API, for one page of the list.
     pub(super) query: T,
+    /// The same without filters.
+    of_all: T,
     at: String,
     parameters: Vec<(String, String)>,
 }
@@ -69,7 +72,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let query = parts.uri.query().unwrap_or_default();
         let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes())
-            .into_owned()
+            .map(|(name, value)| (name.into_owned(), value.trim().to_owned()))
             .filter(|(name, value)| !value.is_empty() && name != "limit")
             .collect();
         let at = parts.uri.path().to_owned();
@@ -82,8 +85,11 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
         let uri = address(&at, &with_limit).parse();
         parts.uri = uri.map_err(|_| Problem::bad_request("the address is too long"))?;
         let Query(query) = Query::from_request_parts(parts, state).await?;
+        parts.uri = Uri::from_static("/?limit=1");
+        let Query(of_all) = Query::from_request_parts(parts, state).await?;
         Ok(Self {
             query,
+            of_all,
             at,
             parameters,
         })
@@ -91,6 +97,17 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
 }
 
 impl<T> ListQuery<T> {
+    /// Keeps what was typed for [`Self::filters`].
+    pub(super) fn without_filters(self) -> Self
+    where
+        T: Clone,
+    {
+        Self {
+            query: self.of_all.clone(),
+            ..self
+        }
+    }
+
     /// The address of the first page of this search.
     pub(super) fn path(&self) -> String {
         let parameters = self.parameters.iter().filter(|(name, _)| name != "after");

@@ -473,10 +473,10 @@ async fn cluster_settings_are_changed_part_by_part() {
 
     // Passwords need a key to encrypt them; an error is shown and changes nothing.
     let user = [
-        &registry[..],
-        &[("username", "ann"), ("password", "canary")],
-    ]
-    .concat();
+        ("registry", "s.example"),
+        ("username", "ann"),
+        ("password", "canary"),
+    ];
     for (part, fields) in [
         ("registries", &user[..]),
         ("blocked", &[("blocked", "r.example/a/")]),
@@ -491,9 +491,48 @@ async fn cluster_settings_are_changed_part_by_part() {
     }
     let before = stored().await;
     assert_eq!(before.settings.rules.blocked.len(), 2);
-    // A form from a page that was loaded before another change is refused.
-    let old = [("version", "1"), ("blocked", "")];
-    assert_eq!(fill("blocked", &old).await.status, 412);
+    // A form from a page that was loaded before another change comes back with its input, and can then be saved.
+    let conflict = fill("limits", &[("version", "1"), ("upload", "7 MB/s")]).await;
+    assert_eq!(conflict.status, 412);
+    let version = format!("name=\"version\" value=\"{}\"", before.version);
+    assert!(
+        conflict.text.contains("value=\"7 MB/s\"")
+            && !conflict.text.contains("name=\"version\" value=\"1\"")
+            && conflict.text.contains(&version)
+    );
+    // Blocks from such a page are merged with those of the other administrator.
+    let old = [
+        ("version", "1"),
+        ("was", "quay.io/*"),
+        ("blocked", "# new\r\nghcr.io/bad/* # why"),
+    ];
+    assert_eq!(fill("blocked", &old).await.status, 303);
+    assert_eq!(
+        stored().await.settings.rules.blocked,
+        ["docker.io/evil/*", "ghcr.io/bad/*"]
+    );
+
+    // The blank form replaces no registry, and that of a registry has its settings.
+    assert_eq!(
+        fill("registries", &[("registry", "R.example")])
+            .await
+            .status,
+        409
+    );
+    let (own, action) = (
+        format!("{page}/registry?registry=r.example"),
+        format!("{page}/registries"),
+    );
+    let private = [&registry[..], &[("keep_private_on_node", "on")]].concat();
+    assert_eq!(browser.fill(&own, &action, &private).await.status, 303);
+    let form = browser.page(&own).await;
+    for part in [
+        "value=\"https://r.example\"",
+        "value=\"7m\"",
+        "type=\"checkbox\" checked",
+    ] {
+        assert!(form.contains(part), "{part}: {form}");
+    }
     let confirm = async |part: &str| browser.confirm(page, &format!("{page}/{part}"), &[]).await;
     confirm("registries/remove").await;
     assert!(!browser.page(page).await.contains("r.example"));
@@ -883,6 +922,24 @@ async fn a_new_join_token_comes_with_its_command() {
         .fill("/new/join-token", "/join-tokens", &fields)
         .await
         .text;
-    let command = fixture.api.join_address.command("darner-join.seed.");
-    assert!(page.contains(&command), "{page}");
+    let command = fixture.api.join_address.command("TOKEN");
+    let (before, after) = command.split_once("TOKEN").unwrap();
+    assert!(
+        page.contains(&format!("{before}darner-join.seed.")) && page.contains(after),
+        "{page}"
+    );
+}
+
+#[tokio::test]
+async fn a_wrong_filter_comes_back_in_its_form() {
+    let fixture = ApiFixture::with(&[]).await;
+    let browser = Browser::of(&fixture, "admin").await;
+    for list in ["/pulls", "/audit"] {
+        let page = browser.get(&format!("{list}?since=+soon+")).await;
+        assert_eq!(page.status, 400, "{list}");
+        assert!(
+            page.text.contains("value=\"soon\"") && page.text.contains("role=\"alert\""),
+            "{page:?}"
+        );
+    }
 }

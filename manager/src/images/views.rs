@@ -259,6 +259,20 @@ impl Catalog {
         holders.into_values().collect()
     }
 
+    /// Records from the time when a repository was public still have its name. Once nodes hold only private images of it,
+    /// viewers get none of those records.
+    pub fn hides(&self, visibility: Visibility, repository: &Repository) -> bool {
+        visibility == Visibility::Public
+            && self.images_of(repository).next().is_some()
+            && !self.is_public(repository, None)
+    }
+
+    /// The same for a name as a record has it, with or without a tag or digest.
+    pub fn hides_name(&self, visibility: Visibility, name: &str) -> bool {
+        name.parse()
+            .is_ok_and(|name: ImageName| self.hides(visibility, &name.repository))
+    }
+
     /// Whether a node holds a public image of this repository, and if `reference` is given, with that tag or digest.
     pub fn is_public(&self, repository: &Repository, reference: Option<&Reference>) -> bool {
         let mut public = self.images_of(repository).filter(|it| !it.key.private);
@@ -388,8 +402,10 @@ impl Catalog {
 }
 
 fn contains(repository: &Repository, tags: &[String], part: &str) -> bool {
-    let name = repository.to_string();
-    let mut names = tags.iter().map(|tag| format!("{name}:{tag}"));
+    let (name, part) = (repository.to_string().to_lowercase(), &part.to_lowercase());
+    let mut names = tags
+        .iter()
+        .map(|tag| format!("{name}:{}", tag.to_lowercase()));
     name.contains(part) || names.any(|name| name.contains(part))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Events carry the current state, not changes. A stream sends it at the start and whenever it has
 //! changed, so a client that reconnects has missed nothing. Every stream ends after [`MAX_STREAM_DURATION`] at the
-//! latest, so that the client has to authenticate again.
+//! latest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::problem::Problem;
 pub(crate) const MAX_STREAMS: usize = 128;
 /// How often the state is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Lifetime of a stream. A client that has lost its access can read on for this long.
+/// Lifetime of a stream, so that a forgotten one gives its place to others.
 const MAX_STREAM_DURATION: Duration = Duration::from_secs(60);
 /// The client's delay before it reconnects.
 const RETRY: Duration = Duration::from_secs(1);

@@ -188,7 +188,10 @@ fn parse_after(text: &str, roles: &[Role]) -> Result<MemberKey, Problem> {
 impl MemberFilter<'_> {
     fn matches(&self, MemberRecord { host, .. }: &MemberRecord, clusters: &ClusterSet) -> bool {
         let mut labels = self.labels.iter();
-        host.id.as_str().starts_with(self.id)
+        host.id
+            .as_str()
+            .to_lowercase()
+            .starts_with(&self.id.trim().to_lowercase())
             && labels.all(|(key, value)| host.labels.get(*key).is_some_and(|has| has == value))
             && self.cluster.is_none_or(|name| clusters.of(host) == name)
     }

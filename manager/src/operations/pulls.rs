@@ -129,9 +129,7 @@ async fn uncounted_nodes(api: &Api) -> Result<String, Problem> {
         up.map(|(record, _)| MemberKey::of(&record.host)).collect()
     });
     let silent = api.pulls.silent(up).await?;
-    let silent = silent
-        .iter()
-        .map(|key| ("starting or of an earlier version", key.id.as_str()));
+    let silent = silent.iter().map(|key| ("starting", key.id.as_str()));
     Ok(summarise(silent).map_or(String::new(), |nodes| {
         format!(" Nodes not counted: {nodes}.")
     }))

@@ -15,10 +15,12 @@ use darner_proto::swarms::{PartView, TaskView};
 use serde::Serialize;
 
 use super::Api;
+use super::images::visibility_of;
 use super::live::LiveState;
 use super::page::Page;
 use super::problem::Problem;
 use super::roles::Viewer;
+use crate::images::Visibility;
 use crate::swarms::view::{RunningTask, RunningTaskDetails, SwarmsView};
 
 /// The parsed filters of a [`TaskQuery`].
@@ -66,7 +68,7 @@ pub(crate) struct Topology {
 /// Running downloads
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks", tag = "tasks", params(TaskQuery),
     responses((status = 200, body = TaskList))))]
-pub(crate) async fn list(api: &Api, _: Viewer, query: TaskQuery) -> Result<TaskList, Problem> {
+pub(crate) async fn list(api: &Api, caller: Viewer, query: TaskQuery) -> Result<TaskList, Problem> {
     let filter = task_filter(&query)?;
     let page = Page {
         limit: query.limit,
@@ -78,11 +80,11 @@ pub(crate) async fn list(api: &Api, _: Viewer, query: TaskQuery) -> Result<TaskL
         from.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
     let snapshot = api.swarms.all().await;
     let mut list = listed(&snapshot, &filter, from.unwrap_or(0), limit);
-    add_images(api, &mut list.items);
+    add_images(api, visibility_of(&caller), &mut list.items);
     Ok(list)
 }
 
-fn add_images(api: &Api, tasks: &mut [TaskSummary]) {
+fn add_images(api: &Api, visibility: Visibility, tasks: &mut [TaskSummary]) {
     if tasks.is_empty() {
         return;
     }
@@ -94,6 +96,10 @@ fn add_images(api: &Api, tasks: &mut [TaskSummary]) {
         .images
         .with_state(|catalog| catalog.names_of_blobs(&blobs));
     for task in tasks {
+        api.images.with_state(|catalog| {
+            task.sources
+                .retain(|name| !catalog.hides_name(visibility, name))
+        });
         task.image = task
             .id
             .parse::<TaskId>()
@@ -106,7 +112,8 @@ fn add_images(api: &Api, tasks: &mut [TaskSummary]) {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/events", tag = "tasks",
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `tasks`, each with a TaskList; reconnect when it ends"))))]
-pub(crate) async fn all_events(api: &Api, _: Viewer) -> Result<Response, Problem> {
+pub(crate) async fn all_events(api: &Api, caller: Viewer) -> Result<Response, Problem> {
+    let visibility = visibility_of(&caller);
     let streams = &api.streams;
     let api = api.clone();
     let follow = move || {
@@ -114,7 +121,7 @@ pub(crate) async fn all_events(api: &Api, _: Viewer) -> Result<Response, Problem
         async move {
             let snapshot = api.swarms.all().await;
             let mut list = listed(&snapshot, &TaskFilter::default(), 0, MAX_STREAMED_TASKS);
-            add_images(&api, &mut list.items);
+            add_images(&api, visibility, &mut list.items);
             Ok(LiveState::json("tasks", &list))
         }
     };
@@ -128,8 +135,8 @@ const MAX_STREAMED_TASKS: usize = 100;
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/{id}", tag = "tasks",
     params(("id" = String, Path, description = "The task's id")),
     responses((status = 200, body = ShownTask))))]
-pub(crate) async fn show(api: &Api, _: Viewer, id: String) -> Result<ShownTask, Problem> {
-    find_task(api, &id).await
+pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<ShownTask, Problem> {
+    find_task(api, visibility_of(&caller), &id).await
 }
 
 /// A task, sent again whenever it changes, until no node takes part any more
@@ -137,13 +144,14 @@ pub(crate) async fn show(api: &Api, _: Viewer, id: String) -> Result<ShownTask, 
     params(("id" = String, Path, description = "The task's id")),
     responses((status = 200, content_type = "text/event-stream", body = String,
             description = "events `task`, each with a ShownTask; reconnect when it ends"))))]
-pub(crate) async fn events(api: &Api, _: Viewer, id: String) -> Result<Response, Problem> {
+pub(crate) async fn events(api: &Api, caller: Viewer, id: String) -> Result<Response, Problem> {
+    let visibility = visibility_of(&caller);
     let streams = &api.streams;
     let api = api.clone();
     let follow = move || {
         let (api, id) = (api.clone(), id.clone());
         async move {
-            let task = find_task(&api, &id).await?;
+            let task = find_task(&api, visibility, &id).await?;
             Ok(LiveState::json("task", &task))
         }
     };
@@ -158,12 +166,12 @@ pub(crate) async fn swarm(api: &Api, _: Viewer) -> Result<Topology, Problem> {
     Ok(topology(api, &snapshot))
 }
 
-async fn find_task(api: &Api, id: &str) -> Result<ShownTask, Problem> {
+async fn find_task(api: &Api, visibility: Visibility, id: &str) -> Result<ShownTask, Problem> {
     let absent = || Problem::no_such("running task", id);
     let task = TaskId::parse_key(id).map_err(|_| absent())?;
     let snapshot = api.swarms.task(&task).await.ok_or_else(absent)?;
     let mut shown = ShownTask::from(&*snapshot);
-    add_images(api, std::slice::from_mut(&mut shown.task));
+    add_images(api, visibility, std::slice::from_mut(&mut shown.task));
     Ok(shown)
 }
 

@@ -101,7 +101,7 @@ fn report(node: &str, sequence: u64, ended: Vec<PullRecord>) -> MemberReport {
 fn manager(database: &ManagerDatabase) -> (PullReportWriter, PullHistory) {
     (
         PullReportWriter::new(database.clone(), Default::default()),
-        PullHistory::new(database.clone()),
+        PullHistory::new(database.clone(), Default::default()),
     )
 }
 
@@ -465,6 +465,54 @@ async fn viewers_get_the_sums_but_no_private_name() {
 }
 
 #[tokio::test]
+async fn viewers_lose_the_name_of_a_repository_that_has_become_private() {
+    use crate::images::tests::{facts, full_report, held, node};
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let images = ImageCatalogHandle::default();
+        let history = PullHistory::new(database.clone(), images.clone());
+        let records = [
+            (1, "r.test/app"),
+            (2, "docker.io/a/canary"),
+            (3, "docker.io/a/canary"),
+        ];
+        let reports = [report(
+            "a",
+            1,
+            records.map(|(id, name)| record(id, name)).into(),
+        )];
+        manager(&database)
+            .0
+            .store(&reports, now_ms())
+            .await
+            .unwrap();
+        let seen = async |visibility| {
+            let pulls = history
+                .list(visibility, &PullFilter::default(), 1)
+                .await
+                .unwrap();
+            let savings = history
+                .savings(visibility, period(json!({}), now_ms()), 10)
+                .await;
+            (
+                ids(&pulls),
+                json!(savings.unwrap()).to_string().contains("canary"),
+            )
+        };
+        assert_eq!(seen(Visibility::Public).await, (vec![3], true));
+        images.report(
+            &node("a"),
+            full_report(
+                vec![held("mine", "a/canary", true, &[])],
+                vec![facts("mine")],
+            ),
+        );
+        assert_eq!(seen(Visibility::Public).await, (vec![1], false));
+        assert_eq!(seen(Visibility::All).await, (vec![3], true));
+    }
+}
+
+#[tokio::test]
 async fn sums_name_the_nodes_that_send_no_reports() {
     let fixture = ApiFixture::with(&[("a", Role::Mirror), ("old", Role::Seed)]).await;
     let (mut writer, _) = manager(&fixture.api.database);
@@ -478,7 +526,7 @@ async fn sums_name_the_nodes_that_send_no_reports() {
             sums["summary"]
                 .as_str()
                 .unwrap()
-                .ends_with("earlier version (old)."),
+                .ends_with("starting (old)."),
             "{sums}"
         );
     }
@@ -541,7 +589,7 @@ async fn totals_from_before_patches_are_kept() {
         }
         tx.commit(&database).await.unwrap();
         database.close().await;
-        let history = PullHistory::new(test_db.open().await);
+        let history = PullHistory::new(test_db.open().await, Default::default());
         assert_eq!(savings(&history).await.total.counts(), [1, 2, 3, 4, 0]);
     }
 }

@@ -151,7 +151,7 @@ impl PullFilter {
             && self.after.is_none_or(|after| self.sort_key(record) < after)
     }
 
-    fn sort_key(&self, record: &PullRecord) -> (u64, PullId) {
+    pub fn sort_key(&self, record: &PullRecord) -> (u64, PullId) {
         let value = match self.order {
             PullOrder::Started => record.started_ms,
             PullOrder::Duration => record.duration_ms,

@@ -178,3 +178,36 @@ async fn digests_layers_and_errors_are_hidden_with_their_image() {
         (&job.digests, &item(1, "open"))
     );
 }
+
+#[tokio::test]
+async fn a_stream_sends_nothing_more_to_an_account_that_was_removed() {
+    for uri in ["/jobs", "/api/v1/overview/events"] {
+        let (fixture, _) = fixture().await;
+        let token = format!("Bearer {}", fixture.token(UserRole::Operator));
+        let request = Request::get(uri)
+            .header("accept", "text/event-stream")
+            .header("authorization", token);
+        let response =
+            web::router(fixture.api.clone()).oneshot(request.body(Body::empty()).unwrap());
+        let response = response.await.unwrap();
+        assert_eq!(response.status(), StatusCode::OK);
+        let (head, _) = fixture
+            .request_as(
+                UserRole::Admin,
+                "DELETE",
+                "/api/v1/users/operator",
+                json!(null),
+            )
+            .await;
+        assert!(head.status().is_success(), "{}", head.status());
+        assert!(
+            response
+                .into_body()
+                .into_data_stream()
+                .next()
+                .await
+                .is_none(),
+            "{uri}"
+        );
+    }
+}

@@ -324,7 +324,7 @@ async fn waits_count_once_and_viewers_get_no_names() {
         }
 
         let (history, period) = (
-            PullHistory::new(database),
+            PullHistory::new(database, Default::default()),
             PeriodQuery::default().period(end).unwrap(),
         );
         let bypasses = history.bypasses(period, 9).await.unwrap();
