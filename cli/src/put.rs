@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use darner_mirror_files::local;
 use darner_proto::digest::Digest;
+use darner_proto::geometry::MAX_SIZE;
 use futures_util::{TryStreamExt as _, stream};
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Method, StatusCode, Url};
@@ -142,6 +143,9 @@ impl PutInput {
                 "copied to the directory of temporary files",
             ))?;
         }
+        if file.metadata().map_err(failed())?.len() > MAX_SIZE {
+            return Err(GetError::FileTooLarge);
+        }
         Self::hash(file).map_err(failed())
     }
 
@@ -221,5 +225,15 @@ mod tests {
                 Err(error) => assert!(grows && matches!(error, GetError::InputChanged(_))),
             }
         }
+    }
+
+    #[test]
+    fn a_file_over_the_limit_is_refused_before_it_is_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(MAX_SIZE + 1).unwrap();
+        assert!(matches!(
+            PutInput::read(file.path()),
+            Err(GetError::FileTooLarge)
+        ));
     }
 }

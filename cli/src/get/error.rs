@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
+use darner_proto::geometry::MAX_SIZE;
 use darner_proto::hub::Revision;
 use darner_service::telemetry::with_causes;
 use reqwest::StatusCode;
@@ -84,6 +85,8 @@ pub(crate) enum GetError {
     NoListing,
     #[error("the server's list of files is larger than {} MiB; download its directories or files one by one", .limit >> 20)]
     ListTooLarge { limit: usize },
+    #[error("the file is larger than {} GiB, which is the most that nodes store; split it", MAX_SIZE >> 30)]
+    FileTooLarge,
     #[error("the hub's list of files has more than {0} pages")]
     TooManyPages(usize),
     /// Has a file that the hub names for the revision, but not in its tree.

@@ -38,6 +38,8 @@ use crate::{ContentBody, ContentService, Descriptor, OpenError, chunks};
 
 /// Content that was used this recently may be on its way to other nodes.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
+/// With the search for holders, this stays below the default of `first_byte_timeout`.
+const MEMORY_WAIT: Duration = Duration::from_secs(7);
 const NEEDS_STORE: DownloadFailure = DownloadFailure::Source(SourceFailure::NeedsStore);
 
 type Opened = Result<(ContentBody, ServedFrom), OpenError>;
@@ -139,13 +141,14 @@ impl ContentService {
         };
         tracing::info!(source = %origin, digest = %content.digest, "passing content through that the store has no room for");
         let response = self.unstored(content, ranges, client, reason);
-        let opening = async move {
-            let passing = response
-                .service
-                .pass_through(&response.content, &origin, &response.ranges, reason)
-                .await;
-            response.open(passing, headers_at).await
-        };
+        let mut passing = self
+            .pass_through(content, &origin, &response.ranges, reason)
+            .await;
+        // Slow clients may keep all memory for minutes. After the headers, this client could no longer fall back.
+        timeout(MEMORY_WAIT, passing.reserve())
+            .await
+            .map_err(|_| OpenError::TimedOut)?;
+        let opening = response.open(passing, headers_at);
         with_early_headers(sleep_until(headers_at), opening.boxed()).await
     }
 

@@ -89,6 +89,8 @@ pub struct PassThrough {
     layer: RuntimeLayer,
     /// For the download of the next range.
     next_progress: Arc<DownloadProgress>,
+    /// The memory and the length of the next range's window.
+    reserved: Option<(WindowReservation, u32)>,
     reader: Option<WindowReader>,
     /// Keeps one meter for all ranges.
     _meter: Box<dyn ObservedDownload>,
@@ -204,6 +206,7 @@ impl Downloads {
                     })
                     .collect(),
                 owners: if is_peek { Vec::new() } else { owners },
+                reserved: None,
                 reader: None,
                 _meter: meter,
             }
@@ -239,6 +242,10 @@ async fn find(swarm: &SwarmHandle, request: &PassThroughRequest, layer: RuntimeL
     swarm.find_nodes(&task, wanted).await
 }
 
+fn pieces_of(geometry: Geometry, range: &Range<u64>) -> Range<u32> {
+    geometry.piece_at(range.start)..geometry.piece_at(range.end - 1) + 1
+}
+
 fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
     let seeds = owners.iter().filter(|host| host.role == Role::Seed);
     let hosts = piece_map::trusted_hosts(seeds, owners.iter().chain(holders));
@@ -259,6 +266,26 @@ impl PassThrough {
         async move {
             let mut changes = progress.watch();
             while !progress.view().is_worth_waiting_for() && changes.changed().await.is_ok() {}
+        }
+    }
+
+    /// Waits until other windows leave memory for that of the first range. Safe to cancel.
+    pub async fn reserve(&mut self) {
+        if let Some(range) = self.ranges.front() {
+            self.reserved = self.window_memory(range).await;
+        }
+    }
+
+    /// `None` if there is none now, and the store can take the content instead.
+    async fn window_memory(&self, range: &Range<u64>) -> Option<(WindowReservation, u32)> {
+        let geometry = Geometry::of(self.request.size);
+        let mut memory = WindowReservation::new(self.downloads.buffers());
+        loop {
+            match memory.claim(WindowClaim::first(geometry, &pieces_of(geometry, range))) {
+                0 if self.request.reason == PassThroughReason::NoCopy => return None,
+                0 => sleep(MEMORY_CHECK_INTERVAL).await,
+                length => return Some((memory, length)),
+            }
         }
     }
 
@@ -369,6 +396,10 @@ impl PassThrough {
         range: Range<u64>,
         is_only: bool,
     ) -> Result<WindowReader, DownloadFailure> {
+        let reserved = match self.reserved.take() {
+            None => self.window_memory(&range).await,
+            reserved => reserved,
+        };
         let PassThroughRequest {
             reason,
             scope,
@@ -378,18 +409,13 @@ impl PassThrough {
             ..
         } = &self.request;
         let (downloads, geometry) = (&self.downloads, Geometry::of(*size));
-        let pieces = geometry.piece_at(range.start)..geometry.piece_at(range.end - 1) + 1;
+        let pieces = pieces_of(geometry, &range);
         let (can_store, needs_store) = (
             *reason == PassThroughReason::NoCopy,
             DownloadFailure::Source(SourceFailure::NeedsStore),
         );
-        let mut memory = WindowReservation::new(downloads.buffers());
-        let length = loop {
-            match memory.claim(WindowClaim::first(geometry, &pieces)) {
-                0 if can_store => return Err(needs_store),
-                0 => sleep(MEMORY_CHECK_INTERVAL).await,
-                length => break length,
-            }
+        let Some((memory, length)) = reserved else {
+            return Err(needs_store);
         };
         let (ingest, membership) = if is_only && self.can_join(&range) {
             (
