@@ -34,7 +34,6 @@ upstreams:
   - name: "*.dkr.ecr.*.amazonaws.com"
     private: true
     keep_private_on_node: true
-    seeds_see_passwords: true
     tag_ttl: 1h
   - name: acme.azurecr.io
     cloud_identity: true

@@ -256,7 +256,7 @@ REGISTRIES = [
     of_upstream("cloud_identity", [False], [True]),
     of_upstream("private", [], [True, False]),
     of_upstream("private", [True], given=WILDCARD),
-    *(of_upstream(key, [True]) for key in ("public_registry", "keep_private_on_node", "seeds_see_passwords")),
+    *(of_upstream(key, [True]) for key in ("public_registry", "keep_private_on_node")),
     setting(
         "upstream",
         ['[{ name = "docker.io", tag_ttl = "1m", max_connections = 1_0 }]', "[]"],

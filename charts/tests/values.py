@@ -351,7 +351,7 @@ def mirrors_mount_the_nodes_ca_bundle_through_a_link() -> None:
         ], flag
         assert "--trust-store-links=/trust-store-links" in pod["initContainers"][0]["args"], flag
         assert "trust-store" not in str(objects), flag
-    assert '"/run/darner-trust-store"' in (HERE / "../../cli/setup/src/trust_store.rs").read_text()
+    assert '"/run/darner-trust-store"' in (HERE / "../../runtimes/setup/src/trust_store.rs").read_text()
     assert "trust-store" not in str(render("--set=mirror.nodeTrustStore=false"))
     for value in ("certsDir=/certs.d", "configure=false"):
         assert "darner-mounts" not in str(render(f"--set=mirror.containerd.{value}")), value

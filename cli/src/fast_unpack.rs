@@ -1,4 +1,4 @@
-//! `darner fast-unpack`: runs [`darner_unpack`] without a network.
+//! `darner fast-unpack`: runs [`darner_fast_unpack`] without a network.
 
 mod liveness;
 
@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use darner_fast_unpack::FastUnpackOptions;
 use darner_service::fast_unpack::SOCKET;
 use darner_service::shutdown::ProcessShutdown;
-use darner_unpack::FastUnpackOptions;
 use nix::sched::{CloneFlags, unshare};
 
 use crate::run::say;
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: FastUnpackArgs) -> ExitCode {
     let shutdown = ProcessShutdown::default();
     shutdown.spawn(liveness::feed_watchdog(socket.clone(), shutdown.clone()));
     let status = socket_service::run(&socket, async |listener| {
-        darner_unpack::serve(listener, options, &shutdown).await
+        darner_fast_unpack::serve(listener, options, &shutdown).await
     })
     .await;
     shutdown.finish(GRACE).await;

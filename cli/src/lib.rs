@@ -34,6 +34,7 @@ mod manager;
 mod manual;
 mod mirror;
 mod mirror_connection;
+mod pre_pull_unpacker;
 mod pull;
 mod put;
 mod run;
@@ -43,7 +44,6 @@ mod setup;
 mod simulate;
 mod socket_service;
 mod transfer;
-mod unpacker;
 mod up;
 mod verify;
 
@@ -109,7 +109,7 @@ enum DarnerCommand {
     Teardown(setup::TeardownArgs),
     /// Have this host's container runtime pull for `darner preheat --unpack`
     #[command(hide = true)]
-    Unpacker(unpacker::UnpackerArgs),
+    Unpacker(pre_pull_unpacker::UnpackerArgs),
     /// Unpack layers for containerd while they download; the chart or `darner setup --fast-unpack` starts this
     #[command(hide = true)]
     FastUnpack(fast_unpack::FastUnpackArgs),
@@ -234,7 +234,7 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Manual(manual) => manual.run(),
             DarnerCommand::Simulate(args) => simulate::run(&args),
             DarnerCommand::Doctor(args) => doctor::run(*args).await,
-            DarnerCommand::Unpacker(args) => unpacker::run(args).await,
+            DarnerCommand::Unpacker(args) => pre_pull_unpacker::run(args).await,
             DarnerCommand::FastUnpack(args) => fast_unpack::run(args).await,
             DarnerCommand::Setup(args) => setup::setup(*args).await,
             DarnerCommand::Teardown(args) => setup::teardown(&args),

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster import Cluster, Node, run, wait_for
-from release import HELM_4, OLD_TAG, VERSION_0_3, helm, kubectl, released_chart, served
+from release import HELM_4, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, served
 
 CERTS = "/etc/containerd/certs.d"
 SETTINGS = "/etc/containerd/config.toml"
@@ -137,7 +137,7 @@ def check_replica(cluster: Cluster, replica: Replica, old_chart: Path) -> None:
 
 def platforms(cluster: Cluster) -> None:
     """A node either pulls through its mirror, or starts it and warns: when it is new, and after an upgrade."""
-    old_chart = released_chart(VERSION_0_3)
+    old_chart = released_chart(VERSION_0_6)
     helm("install", "--create-namespace", ONLY_REPLICAS, program=HELM_4)
     for replica in REPLICAS:
         check_replica(cluster, replica, old_chart)

@@ -18,8 +18,6 @@ PROGRAM = os.environ.get("DARNER_PROGRAM", TARGET / "debug/darner")
 HELM_3, HELM_4 = TOOLS / "kubernetes/bin/helm", TOOLS / "helm-4/bin/helm"
 # The tag of the image for earlier charts. The first one asks for it.
 OLD_TAG = "0.1.0"
-VERSION_0_3 = "b94967c1"
-VERSION_0_4 = "06f80084"
 VERSION_0_6 = "f202e101"
 
 

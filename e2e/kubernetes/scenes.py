@@ -62,8 +62,6 @@ from release import (
 
 # The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
-# Version 0.2.0.
-LAST_RELEASE = "26077724"
 PUSHED_CHART = "oci://registry.example.com/charts/darner"
 
 scenes = []
@@ -520,7 +518,7 @@ def last_release(cluster: Cluster) -> None:
         return {it: it.read_bytes() for it in paths if it.is_file()}
 
     before = files()
-    install_released("--set=image.tag=0.1.0", commit=LAST_RELEASE)
+    install_released("--set=image.tag=0.1.0", commit=VERSION_0_6)
     with Pulls("upgrade, rollback and upgrade", cluster.nodes):
         helm("upgrade")
         run_and_roll_out("helm", "rollback", "darner", "--namespace=darner")

@@ -9,7 +9,7 @@ import time
 import image
 from cluster import PLACE, Cluster, Node, push, run, wait_for
 from endless_pulls import Pulls
-from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_4, helm, kubectl, released_chart, run_and_roll_out, served
+from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, run_and_roll_out, served
 from starts import TIMEOUT, apply, create_team, darner, events, log_in, pod, team, uninstall, wait_until_ready
 
 VALUES = [
@@ -140,10 +140,10 @@ def pod_waits(cluster: Cluster) -> None:
     uninstall()
 
 
-def from_version_0_4(cluster: Cluster) -> None:
-    """Helm 3 and 4 upgrade version 0.4.0 while nodes pull, and keep its values. A rollback keeps the database."""
+def both_helms_upgrade(cluster: Cluster) -> None:
+    """Helm 3 and 4 upgrade version 0.6.0 while nodes pull, and keep its values. A rollback keeps the database."""
     uninstall()
-    old = released_chart(VERSION_0_4)
+    old = released_chart(VERSION_0_6)
     values = ["--set=seed.replicas=1,seed.persistence.size=2Gi,mirror.capacity=3GiB", *VALUES[1:]]
     for program in (HELM_3, HELM_4):
         helm("install", "--create-namespace", f"--set=image.tag={OLD_TAG}", *values, chart=old, program=program)
@@ -167,4 +167,4 @@ def from_version_0_4(cluster: Cluster) -> None:
         uninstall()
 
 
-SCENES = [pod_waits, from_version_0_4]
+SCENES = [pod_waits, both_helms_upgrade]

@@ -241,7 +241,7 @@ impl Hooks {
             .iter()
             .filter(|push| is_for(settings, &push.repository));
         let images: Vec<_> = wanted.map(|push| pushed_image(settings, push)).collect();
-        let received = random::hex(&Sha256::digest(body));
+        let received = hex::encode(Sha256::digest(body));
         let mut jobs = Vec::new();
         for (part, images) in (0..).zip(images.chunks(MAX_IMAGES)) {
             let wanted = JobRequest::of(&settings.plan(images.to_vec()))?;

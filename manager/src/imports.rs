@@ -82,37 +82,33 @@ impl Imports {
         lists.confirmed().rows(|id| reports.copies(id, now))
     }
 
-    /// Answers a node, and notes what it reports. `node` is `None` for version 0.2.0, which reports nothing. Returns `None`
-    /// until the database has been read.
+    /// Answers a node, and notes what it reports. Returns `None` until the database has been read.
     pub(crate) async fn exchange(
         &self,
-        node: Option<MemberKey>,
+        node: MemberKey,
         mut theirs: ImportExchange,
     ) -> Option<ImportExchange> {
         self.0.lists.lock().as_ref()?;
-        if let Some(node) = node {
-            if theirs.summary == self.lists().confirmed().summary() {
-                self.0
-                    .confirmed
-                    .lock()
-                    .entry(node.clone())
-                    .and_modify(|it| *it = theirs.summary);
-            }
-            if !theirs.images.is_empty() {
-                let _turn = self.0.turn.lock().await;
-                let mut lists = (*self.lists()).clone();
-                if let Err(error) = lists.take_unconfirmed(std::mem::take(&mut theirs.images)) {
-                    tracing::warn!(%error, node = %node.id, "an imported image of a node is left out");
-                }
-                self.set(lists);
-            }
-            let lists = self.lists();
+        if theirs.summary == self.lists().confirmed().summary() {
             self.0
-                .reports
+                .confirmed
                 .lock()
-                .note(&node, &theirs, &lists, Instant::now());
+                .entry(node.clone())
+                .and_modify(|it| *it = theirs.summary);
+        }
+        if !theirs.images.is_empty() {
+            let _turn = self.0.turn.lock().await;
+            let mut lists = (*self.lists()).clone();
+            if let Err(error) = lists.take_unconfirmed(std::mem::take(&mut theirs.images)) {
+                tracing::warn!(%error, node = %node.id, "an imported image of a node is left out");
+            }
+            self.set(lists);
         }
         let lists = self.lists();
+        self.0
+            .reports
+            .lock()
+            .note(&node, &theirs, &lists, Instant::now());
         Some(ImportExchange {
             unconfirmed: Some(lists.unconfirmed().ids()),
             ..lists.confirmed().answer(&theirs)

@@ -16,21 +16,5 @@ pub fn bytes<const N: usize>() -> [u8; N] {
 
 /// `N` random bytes as lower-case hexadecimal digits.
 pub fn hexadecimal<const N: usize>() -> String {
-    hex(&bytes::<N>())
-}
-
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    let even = text.len().is_multiple_of(2);
-    even.then(|| text.as_bytes().chunks(2).map(byte).collect())
-        .flatten()
-}
-
-/// Bytes as lower-case hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(bytes::<N>())
 }

@@ -297,8 +297,7 @@ impl Manager for ManagerService {
 struct Watcher {
     watching: ConfigurationWatch,
     members: Members,
-    /// The subscriber's description, which decides its cluster; programs of an earlier version do
-    /// not send it.
+    /// The subscriber's description, which decides its cluster.
     host: Option<Host>,
     /// Whether the subscriber reads upstream for others, by its certificate.
     is_seed: bool,

@@ -224,14 +224,7 @@ impl MirrorServer {
                 health,
                 shutdown,
             );
-            let held = inventory(
-                &store,
-                &offers,
-                &known_imports,
-                &outage,
-                &me,
-                pieces_metrics.clone(),
-            );
+            let held = inventory(&store, &offers, &known_imports, &outage, &me);
             let gossip = gossip(settings, &me, &identity, metrics, shutdown);
             let schedulers = schedulers(&directory, gossip.as_ref());
             let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);

@@ -1,7 +1,7 @@
 //! Blocks: what an operator may type to keep nodes from serving content, and which content that covers.
 //!
-//! A block has one *normal form*, which the manager stores and sends. Earlier versions refuse all rules of a cluster if a
-//! block is neither a digest nor lower-case `registry/repository`, so every normal form stays within that grammar: a
+//! A block has one *normal form*, which the manager stores and sends. It is a digest or a lower-case
+//! `registry/repository`: a
 //! name with a digest becomes the digest, a model becomes its repositories, and a tag is written in lower case.
 
 use std::fmt;
@@ -100,7 +100,7 @@ impl Blocked {
         covers_tag && spellings.match_pattern(repository)
     }
 
-    /// Whether two texts are the same block. Texts that are no block, which earlier versions stored, equal only
+    /// Whether two texts are the same block. Texts that are no block, which stored rules may have, equal only
     /// themselves.
     pub fn is_same(one: &str, other: &str) -> bool {
         let normal = |text: &str| {

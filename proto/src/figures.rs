@@ -13,7 +13,7 @@ use crate::wire;
 
 pub mod failed_reads;
 
-/// Registries that always fit a keep-alive beside the reports, given [`MAX_REGISTRY`]. Managers up to 0.2.0 read no more.
+/// Registries that always fit a keep-alive beside the reports, given [`MAX_REGISTRY`].
 pub const MIN_UPSTREAMS: usize = 16;
 /// Registries in one keep-alive, if their names together are within [`MAX_NAMES_BYTES`].
 pub const MAX_UPSTREAMS: usize = 28;

@@ -113,7 +113,7 @@ pub struct ImportRow {
     pub size_bytes: u64,
     /// Unix time in ms.
     pub imported_ms: u64,
-    /// The imported platforms. Empty for artifacts, and for imports by version 0.2.0.
+    /// The imported platforms. Empty for artifacts, and for imports that were stored without them.
     #[serde(default)]
     pub platforms: Vec<String>,
     /// The nodes that keep its rarest part: 0 if the image is lost, null if no node has counted them lately.
@@ -176,7 +176,7 @@ pub struct NodeImports {
     /// Whether changes must go to a manager.
     pub has_manager: bool,
     pub items: Vec<ImportRow>,
-    /// Whether it has [`UPLOADS_PATH`] and [`CountedImports`], which version 0.2.0 lacks.
+    /// Always true. `darner import` of 0.6.0 reads it.
     #[serde(default)]
     pub takes_uploads: bool,
 }

@@ -57,7 +57,7 @@ pub const URGENT: &str = "darner-urgent";
 /// Request header: the child downloads into a window, and so needs its pieces soon.
 pub const WINDOW: &str = "darner-window";
 /// Request header for availability: a mirror that lacks the piece hashes of complete content does not compute them, and
-/// announces the pieces alone. Versions up to 0.4.0 ignore it.
+/// announces the pieces alone.
 pub const KNOWN_HASHES: &str = "darner-known-hashes";
 /// Request header for availability: the child holds the content. A seed that lacks it fetches it from there, and signs its hashes.
 pub const SIGN: &str = "darner-sign";
@@ -135,7 +135,7 @@ pub struct Availability {
     /// Bytes received so far, including incomplete pieces.
     pub received_bytes: u64,
     pub reader: ReaderReport,
-    /// `None` for stored content, and from versions up to 0.3.0.
+    /// `None` for stored content.
     pub position: Option<DownloadPosition>,
 }
 
@@ -263,7 +263,7 @@ pub enum FailureCause {
     /// The node's settings or its policy on addresses rule the registry out. No failure has this cause.
     #[error("the mirror may not contact the registry without an [[upstream]] for it")]
     NotContacted,
-    /// A fault of a node or its settings, or a cause that an earlier version did not send.
+    /// A fault of a node or its settings, or a cause that this version does not know.
     #[error("the registry cannot be asked (see the mirror's log)")]
     Other,
 }
@@ -378,13 +378,6 @@ impl From<&Availability> for wire::Availability {
     fn from(frame: &Availability) -> Self {
         let (cause, age) = frame.reader.wait.unzip();
         let age_ms = age.map_or(0, millis);
-        let waiting = match cause {
-            None => wire::Waiting::Unspecified,
-            Some(WaitCause::Registry) if frame.reader.last_byte.is_none() => {
-                wire::Waiting::ForAnswer
-            }
-            Some(_) => wire::Waiting::ForTurn,
-        };
         Self {
             size: frame.size,
             piece_length: Geometry::of(frame.size).piece_length(),
@@ -394,8 +387,6 @@ impl From<&Availability> for wire::Availability {
             complete: frame.complete,
             position: frame.position.map(Into::into),
             received_bytes: frame.received_bytes,
-            waiting: waiting.into(),
-            waiting_age_ms: age_ms,
             reader_wait: wire::ReaderWait::from(cause).into(),
             reader_wait_age_ms: age_ms,
             last_byte_ms: frame.reader.last_byte.map(millis),
@@ -414,16 +405,11 @@ impl TryFrom<wire::Availability> for Availability {
             return Err(Invalid::new("availability", "cuts the content differently"));
         }
         let age = |ms: u32| Duration::from_millis(ms.into());
-        let of_earlier_version = match frame.waiting() {
-            wire::Waiting::Unspecified => None,
-            wire::Waiting::ForTurn => Some(WaitCause::Peer),
-            wire::Waiting::ForAnswer => Some(WaitCause::Registry),
-        };
         let reader = ReaderReport {
-            wait: match frame.reader_wait().cause() {
-                Some(cause) => Some((cause, age(frame.reader_wait_age_ms))),
-                None => of_earlier_version.map(|cause| (cause, age(frame.waiting_age_ms))),
-            },
+            wait: frame
+                .reader_wait()
+                .cause()
+                .map(|cause| (cause, age(frame.reader_wait_age_ms))),
             last_byte: frame.last_byte_ms.map(age),
             found_unavailable: frame.found_unavailable,
             is_rate_limited: frame.rate_limited,

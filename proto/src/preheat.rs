@@ -84,8 +84,7 @@ pub struct OrderProgress {
     pub total_blobs: u32,
     /// Blobs in transfer, at most [`MAX_IN_TRANSFER`].
     pub in_transfer: Vec<BlobInTransfer>,
-    /// The digest of the image's manifest; `None` until it is known, for files, and from nodes of
-    /// earlier versions.
+    /// The digest of the image's manifest; `None` until it is known, and for files.
     pub manifest: Option<Digest>,
     /// The manifest that lists the host's layers. It differs from `manifest` if that is an index. `None` also for models.
     pub platform_manifest: Option<Digest>,

@@ -154,7 +154,7 @@ pub struct PullRecord {
     pub problem: Option<PullProblem>,
     /// The error, or the limit that the pull waited for; may be empty.
     pub detail: String,
-    /// Why the name got its answer, such as `stale_registry_down`. Missing from nodes up to 0.4.0.
+    /// Why the name got its answer, such as `stale_registry_down`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub resolution: String,
     /// Number of requests.
@@ -182,7 +182,7 @@ pub struct FastUnpack {
     pub duration_ms: u64,
     /// Why the other layers were left to containerd; empty if none was.
     pub reason: String,
-    /// The kind of that reason, as in the metric `darner_fast_unpack_left_layers_total`. Nodes of version 0.5.0 report none.
+    /// The kind of that reason, as in the metric `darner_fast_unpack_left_layers_total`.
     #[serde(default)]
     pub obstacle: String,
     /// The part of the time in which the pull waited for unpacking. `waits_ms` has it under other causes, mostly the client.

@@ -126,7 +126,7 @@ impl TryFrom<wire::Rules> for Rules {
         }
         let limits = rules.limits.unwrap_or_default();
         let limit = |rate: u64| (rate > 0).then_some(rate);
-        // Earlier versions stored blocks that match nothing. These must not cost a node its other rules.
+        // Stored rules may have blocks that match nothing. These must not cost a node its other rules.
         let blocked = rules.blocked.iter().filter_map(|text| text.parse().ok());
         Ok(Self {
             upstreams,
@@ -263,7 +263,6 @@ mod tests {
                 username: "ann".to_owned(),
                 password: "canary".to_owned(),
             }),
-            seeds_see_passwords: true,
             keep_private_on_node: true,
         };
         Rules {

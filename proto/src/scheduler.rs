@@ -19,9 +19,7 @@ pub enum WantedNodes {
     Holders,
     /// The nodes that are still downloading the content follow the holders.
     HoldersAndDownloads,
-    /// A node of version 0.3.0 would take the content from these, and share none of it. Without any, it joins the swarm.
-    SpareHolders,
-    /// Only holders, also of private content, and without a search. A scheduler of version 0.3.0 rations them.
+    /// Only holders, also of private content, and without a search.
     KnownHolders,
 }
 
@@ -31,8 +29,6 @@ pub const MAX_FOUND: usize = 8;
 pub const MAX_KEYS_PER_MESSAGE: usize = 4096;
 /// Sources of one task.
 pub const MAX_SOURCES: usize = 16;
-/// Parents in one progress report: as many as a scheduler assigns.
-pub const MAX_RATES: usize = 8;
 /// Nodes with one address that are named.
 pub const MAX_SAME_ADDRESS: usize = 4;
 
@@ -45,8 +41,6 @@ pub enum NodeMessage {
     },
     /// Sent when there is nothing else to send, so that the session stays alive.
     Heartbeat,
-    /// Sent in place of a heartbeat while the node uploads pieces.
-    Load(Load),
     /// Content that the node holds completely.
     Inventory {
         /// Digests of content, and keys of repository records.
@@ -80,7 +74,7 @@ pub enum NodeMessage {
         key: Digest,
         wanted: WantedNodes,
     },
-    /// Asks to be pinged by other nodes. Schedulers of earlier versions take it for a heartbeat.
+    /// Asks to be pinged by other nodes.
     PingMe {
         /// Selects the nodes.
         round: u32,
@@ -148,11 +142,9 @@ pub struct Progress {
     pub upstream_bytes: u64,
     /// Whether upstream supports range requests; `None` while unknown.
     pub upstream_ranges: Option<bool>,
-    /// How fast parents sent, for at most [`MAX_RATES`] of them.
-    pub rates: Vec<ParentRate>,
     /// The node is at work on its lease.
     pub queued: bool,
-    /// What it waits for meanwhile; `None` from earlier versions.
+    /// What it waits for meanwhile.
     pub wait: Option<WaitCause>,
     /// A client waits at the node, and no parent has a piece for it.
     pub is_complaint: bool,
@@ -160,22 +152,6 @@ pub struct Progress {
     pub window: Option<DownloadPosition>,
     /// The next piece that the node needs, if windows may have left it without a source.
     pub stuck_at: Option<u32>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ParentRate {
-    pub parent: HostId,
-    /// Measured only while it was sending.
-    pub bytes_per_second: u64,
-}
-
-/// A node's uploads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Load {
-    /// Upload slots in use.
-    pub busy: u32,
-    /// Bytes of pieces sent since the last report.
-    pub sent_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

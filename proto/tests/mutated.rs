@@ -172,7 +172,6 @@ fn rules() -> Result<Rules, Invalid> {
             username: "ann".to_owned(),
             password: "secret".to_owned(),
         }),
-        seeds_see_passwords: true,
         keep_private_on_node: true,
     };
     Ok(Rules {

@@ -49,7 +49,7 @@ pub struct PieceRun {
     #[prost(bytes = "bytes", tag = "4")]
     pub signature: ::prost::bytes::Bytes,
 }
-/// How far a download has come. Versions up to 0.3.0 do not say, and keep all pieces.
+/// How far a download has come.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DownloadPosition {
     /// The node keeps only a window of the pieces.
@@ -183,8 +183,7 @@ pub struct Hello {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
-    /// Asks the scheduler to have other nodes ping this one; the number selects them. It is no message
-    /// of its own because schedulers of earlier versions end a session after some unknown messages.
+    /// Asks the scheduler to have other nodes ping this one; the number selects them.
     #[prost(uint32, optional, tag = "1")]
     pub ping_round: ::core::option::Option<u32>,
 }
@@ -197,16 +196,9 @@ pub struct Pinged {
     #[prost(enumeration = "PingFailure", tag = "2")]
     pub failure: i32,
 }
-/// Sent in place of a heartbeat by a node that uploads pieces.
+/// The heartbeat of a node of 0.6.0 that has uploaded pieces.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Load {
-    /// Upload slots in use.
-    #[prost(uint32, tag = "1")]
-    pub busy: u32,
-    /// Bytes of pieces sent since the last Load.
-    #[prost(uint64, tag = "2")]
-    pub sent_bytes: u64,
-}
+pub struct Load {}
 /// Content that the node holds completely. Sent in parts after Hello, then as changes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Inventory {
@@ -262,13 +254,10 @@ pub struct Progress {
     /// Whether upstream supports range requests.
     #[prost(enumeration = "RangeSupport", tag = "4")]
     pub upstream_ranges: i32,
-    /// Rates of at most eight parents since the last report.
-    #[prost(message, repeated, tag = "5")]
-    pub rates: ::prost::alloc::vec::Vec<ParentRate>,
     /// The node is at work on its lease. Keeps the lease alive.
     #[prost(bool, tag = "6")]
     pub queued: bool,
-    /// What it waits for meanwhile. Earlier versions do not say, and are never challenged.
+    /// What it waits for meanwhile.
     #[prost(enumeration = "ReaderWait", tag = "7")]
     pub wait: i32,
     /// A client waits at the node, and no parent has a piece for it.
@@ -280,14 +269,6 @@ pub struct Progress {
     /// The next piece that the node needs, if windows may have left it without a source.
     #[prost(uint32, optional, tag = "10")]
     pub stuck_at: ::core::option::Option<u32>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ParentRate {
-    #[prost(string, tag = "1")]
-    pub parent: ::prost::alloc::string::String,
-    /// Measured only while it was sending.
-    #[prost(uint64, tag = "2")]
-    pub bytes_per_second: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Leave {
@@ -326,7 +307,7 @@ pub struct Find {
     /// The node would keep no copy if enough nodes hold the content. The scheduler answers at once, with holders only.
     #[prost(bool, tag = "4")]
     pub only_spare: bool,
-    /// With only_spare: the node offers its pieces all the same. A node of version 0.3.0 does not, and is told of no holder.
+    /// Always set with only_spare, since schedulers of 0.6.0 name no holder without it.
     #[prost(bool, tag = "5")]
     pub shares: bool,
 }
@@ -1472,9 +1453,6 @@ pub struct UpstreamRule {
     /// How long content is still served after the registry removed it.
     #[prost(uint64, optional, tag = "9")]
     pub keep_removed_ms: ::core::option::Option<u64>,
-    /// Whether nodes of earlier versions may pass clients' passwords on to seeds.
-    #[prost(bool, tag = "10")]
-    pub seeds_see_passwords: bool,
     /// The URL of its token service; empty if it is on its own host.
     #[prost(string, tag = "11")]
     pub token_service: ::prost::alloc::string::String,
@@ -1530,10 +1508,10 @@ pub struct KeepAliveRequest {
     /// The number of the last removal that the host has carried out.
     #[prost(uint64, tag = "5")]
     pub removed: u64,
-    /// What the host lacks although it works; hosts of earlier versions send none.
+    /// What the host lacks although it works.
     #[prost(message, repeated, tag = "6")]
     pub shortcomings: ::prost::alloc::vec::Vec<Shortcoming>,
-    /// The last KeepAliveReply.imports whose list the node has. Left out by schedulers, and by nodes of earlier versions.
+    /// The last KeepAliveReply.imports whose list the node has. Left out by schedulers.
     #[prost(fixed64, optional, tag = "7")]
     pub imports: ::core::option::Option<u64>,
 }
@@ -1616,13 +1594,13 @@ pub struct UpstreamFigures {
     /// The length of the rate limit's window.
     #[prost(uint64, optional, tag = "9")]
     pub window_seconds: ::core::option::Option<u64>,
-    /// Those of the requests that got no response, or one with status 5xx. Hosts of earlier versions send 0.
+    /// Those of the requests that got no response, or one with status 5xx.
     #[prost(uint64, tag = "10")]
     pub failed_requests: u64,
     /// Left out if the keep-alive has no room for it.
     #[prost(message, optional, tag = "11")]
     pub last_error: ::core::option::Option<FailedRead>,
-    /// Responses that show that the registry works. Hosts up to 0.2.0 leave it out.
+    /// Responses that show that the registry works.
     #[prost(uint64, optional, tag = "12")]
     pub successes: ::core::option::Option<u64>,
     /// Those of the errors since the last success that have not expired.
@@ -1716,7 +1694,7 @@ pub struct Order {
     /// An operator has named the image, so a seed may contact its registry in a private network.
     #[prost(bool, tag = "9")]
     pub by_operator: bool,
-    /// When the job or pin began, as Unix time in ms; 0 from managers up to 0.3.0.
+    /// When the job or pin began, as Unix time in ms.
     #[prost(uint64, tag = "10")]
     pub since_ms: u64,
 }
@@ -1803,7 +1781,7 @@ pub struct Configuration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum OrderStage {
-    /// The order does not unpack, the download has not ended, or the host is of an earlier version.
+    /// The order does not unpack, or the download has not ended.
     Download = 0,
     /// The runtime could pull now, but the host has no unpacker. The outcome is that of the download.
     NoUnpacker = 1,
@@ -2388,11 +2366,6 @@ pub struct Availability {
     /// Pieces that have become available since the last frame.
     #[prost(message, repeated, tag = "6")]
     pub available: ::prost::alloc::vec::Vec<PieceRange>,
-    /// For earlier versions: a coarser form of reader_wait, and its age.
-    #[prost(enumeration = "Waiting", tag = "7")]
-    pub waiting: i32,
-    #[prost(uint32, tag = "8")]
-    pub waiting_age_ms: u32,
     /// What a node that reads upstream has lately waited for most, and the age of that report. Nodes
     /// pass on the reports of their parents until they expire.
     #[prost(enumeration = "ReaderWait", tag = "9")]
@@ -2410,7 +2383,7 @@ pub struct Availability {
     pub rate_limited: bool,
     #[prost(message, optional, tag = "15")]
     pub position: ::core::option::Option<DownloadPosition>,
-    /// States that the sender has not sent before, for any pieces. Versions up to 0.3.0 ignore them.
+    /// States that the sender has not sent before, for any pieces.
     #[prost(message, repeated, tag = "14")]
     pub states: ::prost::alloc::vec::Vec<StateRun>,
 }
@@ -2509,7 +2482,7 @@ pub struct ResolveReply {
     #[prost(bool, tag = "15")]
     pub fresh_by_default: bool,
     /// With FOUND: the registry has not challenged the sender, so a runtime would send it no credentials
-    /// and get the same answer. Earlier versions do not tell.
+    /// and get the same answer.
     #[prost(bool, tag = "16")]
     pub unchallenged: bool,
 }
@@ -2638,39 +2611,6 @@ pub struct OutagePublicBlob {
     pub size: u64,
     #[prost(message, optional, tag = "2")]
     pub repository: ::core::option::Option<Source>,
-}
-/// What a sender of pieces waits for while it has nothing new.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Waiting {
-    Unspecified = 0,
-    /// A slot for the registry, behind other reads, or the hashing of content on disk. The sender will
-    /// have the content.
-    ForTurn = 1,
-    /// The registry's response, which may be a refusal.
-    ForAnswer = 2,
-}
-impl Waiting {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "WAITING_UNSPECIFIED",
-            Self::ForTurn => "WAITING_FOR_TURN",
-            Self::ForAnswer => "WAITING_FOR_ANSWER",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "WAITING_UNSPECIFIED" => Some(Self::Unspecified),
-            "WAITING_FOR_TURN" => Some(Self::ForTurn),
-            "WAITING_FOR_ANSWER" => Some(Self::ForAnswer),
-            _ => None,
-        }
-    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3893,7 +3833,7 @@ pub struct PullsReport {
     pub problems: ::prost::alloc::vec::Vec<ProblemTotal>,
     #[prost(message, optional, tag = "10")]
     pub disk: ::core::option::Option<DiskUsage>,
-    /// Some of a relay's sites. Each replaces its earlier figures. Managers up to 0.2.0 ignore them.
+    /// Some of a relay's sites. Each replaces its earlier figures.
     #[prost(message, repeated, tag = "11")]
     pub sites: ::prost::alloc::vec::Vec<SiteFigures>,
 }

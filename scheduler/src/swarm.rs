@@ -310,7 +310,7 @@ impl SchedulerState {
         }
         match message {
             // `apply` handles Hello; a heartbeat, with or without a load, only resets the keep-alive timer.
-            NodeMessage::Hello { .. } | NodeMessage::Heartbeat | NodeMessage::Load(_) => {}
+            NodeMessage::Hello { .. } | NodeMessage::Heartbeat => {}
             NodeMessage::Inventory { keys, listed } => self.holds(session, &keys, listed),
             NodeMessage::Withdraw(keys) => self.withdrawn(session, &keys),
             NodeMessage::Join(join) => self.join(session, join),

@@ -2,7 +2,7 @@
 //!
 //! The mirror connects to that process's Unix socket, and sends one [`UnpackRequest`] on each connection. A message is JSON
 //! after its length in four bytes. Either end closes the connection at a message that it does not know, and containerd then
-//! unpacks the image itself. Unknown fields are ignored, and those that version 0.4.0 lacks have defaults.
+//! unpacks the image itself. Unknown fields are ignored.
 
 use std::io;
 use std::time::Duration;
@@ -36,11 +36,7 @@ pub enum UnpackRequest {
     /// A client is waiting for this image config. Closing the connection cancels the work.
     Image { config: String },
     /// The layer of an [`UnpackEvent::Fetch`] follows from `offset`, up to the end of the connection.
-    Layer {
-        id: u64,
-        #[serde(default)]
-        offset: u64,
-    },
+    Layer { id: u64, offset: u64 },
 }
 
 /// `layers` counts the image's snapshots that the process has committed, also for another pull.
@@ -51,7 +47,6 @@ pub enum UnpackEvent {
     Fetch {
         id: u64,
         digest: Digest,
-        #[serde(default)]
         offset: u64,
     },
     Progress {

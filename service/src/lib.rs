@@ -23,6 +23,7 @@ pub mod metrics;
 pub mod own_address;
 pub mod pem;
 pub mod postgres_url;
+pub mod pre_pull_unpacker;
 pub mod printable;
 pub mod replace;
 pub mod secret;
@@ -35,7 +36,6 @@ pub mod thread_times;
 pub mod threads;
 pub mod traces;
 pub mod trust;
-pub mod unpacker;
 pub mod values;
 pub mod version;
 

@@ -4,8 +4,6 @@
 //! The names `timestamp`, `level`, `target` and `message` are stable; the fields of an event are beside
 //! them. Callers must not log credentials.
 
-mod old_targets;
-
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::error::Error;
 use std::io;
@@ -88,12 +86,13 @@ pub fn start_to<W>(log: &LogSettings, terminal: bool, writer: W) -> Result<(), T
 where
     W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
 {
-    let filter = EnvFilter::builder()
-        .parse(old_targets::translate(&log.filter))
-        .map_err(|source| TelemetryError::Filter {
-            filter: log.filter.clone(),
-            source,
-        })?;
+    let filter =
+        EnvFilter::builder()
+            .parse(&log.filter)
+            .map_err(|source| TelemetryError::Filter {
+                filter: log.filter.clone(),
+                source,
+            })?;
     // The Kubernetes client logs responses that it cannot parse, which may hold Secrets. Its callers log its errors.
     let filter = filter.and(filter_fn(|event| {
         !event.target().starts_with("kube_client")

@@ -55,28 +55,8 @@ pub fn read_from(file: impl io::Read) -> Result<String, TextFileError> {
     if bytes.len() as u64 > MAX_BYTES {
         Err(TextFileError::TooLarge)
     } else {
-        Ok(decode(&bytes))
+        Ok(encoding_rs::UTF_8.decode(&bytes).0.into_owned())
     }
-}
-
-fn decode(bytes: &[u8]) -> String {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        _ => {
-            let text = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            String::from_utf8_lossy(text).into_owned()
-        }
-    }
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
-    let (pairs, rest) = bytes.as_chunks();
-    let mut text = String::from_utf16_lossy(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
-    if !rest.is_empty() {
-        text.push(char::REPLACEMENT_CHARACTER);
-    }
-    text
 }
 
 #[cfg(test)]

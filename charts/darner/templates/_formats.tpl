@@ -200,7 +200,6 @@ upstream.credential_helper: { format: helper }
 upstream.max_connections: { min: 1, max: 1024 }
 upstream.connect_timeout: { positive: true }
 # The reference leaves out this setting, which has no effect.
-upstream.seeds_see_passwords: { type: boolean }
 route: { items: 256 }
 route.host: { format: routeHost, required: true }
 route.path: { format: routePath }

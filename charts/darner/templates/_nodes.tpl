@@ -82,10 +82,6 @@ type: virtual-kubelet
 {{- end -}}
 {{- end -}}
 {{- if $waiting -}}
-{{- /* Earlier versions of the chart also have pods for virtual nodes. The upgrade removes those. */ -}}
-{{- range $node := (lookup "v1" "Node" "" "").items -}}
-{{- if and (include "darner.isVirtual" $node) (not (contains "virtual-kubelet" (toJson $installed.spec.template.spec.affinity))) }}{{ $waiting = sub $waiting 1 | max 0 }}{{ end -}}
-{{- end -}}
 {{- if hasSuffix "%" (toString $allowed) -}}
 {{- $allowed = divf (mul (trimSuffix "%" $allowed) $installed.status.desiredNumberScheduled) 100 | ceil -}}
 {{- end -}}

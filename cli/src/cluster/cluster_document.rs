@@ -13,7 +13,7 @@ use super::collection::{ApiCollection, ApiSession};
 use super::name_list::read_text;
 use super::table::ColumnFit::{Keep, Shorten};
 use super::table::{CliTable, column};
-use super::with_json::{WithJson, set_field};
+use super::with_json::WithJson;
 use super::{cells, live_names};
 use crate::run::say;
 
@@ -65,12 +65,9 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
     let clusters =
         clusters.map_err(|why| ClientError::Usage(format!("{}: {why}", file.display())))?;
     let mut applied = Vec::new();
-    for mut cluster in clusters {
+    for cluster in clusters {
         let name = cluster["name"].as_str().unwrap_or_default().to_owned();
-        // Managers of earlier versions refuse `by`, and the name in a change.
-        set_field(&mut cluster, "/by", Value::Null);
-        let mut change = cluster.clone();
-        set_field(&mut change, "/name", Value::Null);
+        let change = cluster.clone();
         let stored = match api.update(&CLUSTERS, &name, Method::PUT, |_| change).await {
             Err(error) if error.is_not_found() => api.create(&CLUSTERS, &cluster).await,
             replaced => replaced,
@@ -81,7 +78,7 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
     Ok(())
 }
 
-/// The manager checks the other fields, since it may know more of them. One of an earlier version quotes wrong passwords.
+/// The manager checks the other fields, since it may know more of them.  A wrong password is named here, so that no error quotes it.
 fn parse(text: &str) -> Result<Vec<Value>, String> {
     let clusters = documents(text)?
         .into_iter()

@@ -49,7 +49,7 @@ const REMOVALS: ApiCollection<ShownRemoval> = ApiCollection {
         columns: &[
             column("REMOVAL", Keep, |it| it.number.to_string()),
             column("DONE", Keep, |it| {
-                of_all_nodes(it.done, it.cluster_nodes, it.nodes)
+                cells::fraction(it.done, it.cluster_nodes)
             }),
             column("BY", Shorten, |it| it.by.clone()),
             column("IMAGE", Shorten, |it| it.name.clone()),
@@ -84,18 +84,13 @@ const BLOBS: CliTable<ImageBlob> = CliTable {
     ],
 };
 
-fn of_all_nodes(part: usize, all: usize, reporting: usize) -> String {
-    // Managers of earlier versions do not count all nodes.
-    cells::fraction(part, if all == 0 { reporting } else { all })
-}
-
 fn platform(image: &WithJson<ImageSummary>) -> String {
     cells::optional(&image.platform)
 }
 
 fn complete_cell(image: &WithJson<ImageSummary>) -> String {
     let (nodes, all) = image.complete_on();
-    let mut complete = of_all_nodes(nodes, all, image.nodes);
+    let mut complete = cells::fraction(nodes, all);
     if nodes < image.complete_nodes {
         complete += &format!(
             ", {}",

@@ -72,8 +72,7 @@ impl ImportArgs {
                 TagChange::KeepPlatforms
             },
         };
-        let NodeImports { takes_uploads, .. } = mirror.get(IMPORTS_PATH).await?;
-        let upload = ImportUpload::new(&mirror, takes_uploads, self.replace);
+        let upload = ImportUpload::new(&mirror, self.replace);
         let import = async {
             let (plan, lacking) = preparation.run(&upload).await?;
             upload
@@ -84,7 +83,7 @@ impl ImportArgs {
                 say(format_args!("warning: {warning}"));
             }
             wait_for_names(&mirror, &imported.items).await?;
-            let needed = wait_for_copies(&mirror, takes_uploads, &mut imported.items).await?;
+            let needed = wait_for_copies(&mirror, &mut imported.items).await?;
             Ok::<_, ClientError>((imported, needed))
         };
         let outcome = tokio::select! {
@@ -156,36 +155,28 @@ async fn wait_for_names(mirror: &MirrorClient, imported: &[ImportRow]) -> Result
     }
 }
 
-/// Fills in the copies, and returns how many each image needs. A mirror of version 0.2.0 copies one image for each request.
+/// Fills in the copies, and returns how many each image needs. The request for one image waits for the copies of all.
 async fn wait_for_copies(
     mirror: &MirrorClient,
-    copies_all: bool,
     imported: &mut [ImportRow],
 ) -> Result<usize, ClientError> {
     say(format_args!(
         "copying {} to other nodes",
         some_names(imported.iter().map(|it| &it.name))
     ));
-    let mut needed = 1;
-    for row in imported
-        .iter_mut()
-        .take(if copies_all { 1 } else { usize::MAX })
-    {
-        let request = mirror
-            .request(Method::POST, COPIES_PATH)
-            .query(&json!({ "image": row.digest }));
-        let copies: ImportCopies = mirror.json(request).await?;
-        row.copies = Some(copies.held);
-        needed = needed.max(copies.needed);
-    }
-    if copies_all {
-        let CountedImports { items, .. } = mirror.get(COPIES_PATH).await?;
-        let counted = by_name(&items);
-        for row in imported {
-            row.copies = counted
-                .get(&(&*row.name, &*row.digest))
-                .and_then(|it| it.copies);
-        }
+    let Some(first) = imported.first() else {
+        return Ok(1);
+    };
+    let request = mirror
+        .request(Method::POST, COPIES_PATH)
+        .query(&json!({ "image": first.digest }));
+    let ImportCopies { needed, .. } = mirror.json(request).await?;
+    let CountedImports { items, .. } = mirror.get(COPIES_PATH).await?;
+    let counted = by_name(&items);
+    for row in imported {
+        row.copies = counted
+            .get(&(&*row.name, &*row.digest))
+            .and_then(|it| it.copies);
     }
     Ok(needed)
 }

@@ -93,19 +93,11 @@ impl ImportRegister {
 
     pub(super) async fn list(&self) -> Result<Vec<WithJson<ImportRow>>, ClientError> {
         match self {
-            Self::Manager(client) => match client.list(API_PATH, NO_FILTER).await {
-                // A manager of an earlier version.
-                Err(error) if error.is_not_found() => Ok(Vec::new()),
-                items => Ok(items?.into_iter().map(WithJson::with_defaults).collect()),
-            },
-            Self::Mirror(mirror) => match mirror.get::<CountedImports>(COPIES_PATH).await {
-                // Version 0.2.0 counts no copies.
-                Err(ClientError::Refused { .. }) => {
-                    let NodeImports { items, .. } = mirror.get(IMPORTS_PATH).await?;
-                    Ok(items.into_iter().map(WithJson::of).collect())
-                }
-                counted => Ok(counted?.items.into_iter().map(WithJson::of).collect()),
-            },
+            Self::Manager(client) => client.list(API_PATH, NO_FILTER).await,
+            Self::Mirror(mirror) => {
+                let CountedImports { items, .. } = mirror.get(COPIES_PATH).await?;
+                Ok(items.into_iter().map(WithJson::of).collect())
+            }
         }
     }
 
@@ -136,14 +128,9 @@ impl ImportRegister {
         if matches!(image.parse(), Err(_) | Ok(ImportSelector::Manifest(_))) {
             return Ok(false);
         }
-        let removed = match self
+        let removed = self
             .change(Method::DELETE, |it| it.query(&ImportQuery { image }))
-            .await
-        {
-            // A manager of version 0.1.0.
-            Err(error) if error.is_not_found() => return Ok(false),
-            removed => removed?,
-        };
+            .await?;
         if removed.items.is_empty() {
             return Ok(false);
         }
@@ -176,7 +163,7 @@ impl ImportRegister {
                 WithJson::parse(&method, API_PATH, mirror.json(request).await?)?
             }
         };
-        Ok(changed.with_defaults())
+        Ok(changed)
     }
 }
 

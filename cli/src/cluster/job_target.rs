@@ -3,7 +3,7 @@
 use clap::Args;
 use darner_api::plan::{JobPlan, PullPodSettings};
 use darner_api::triggers::{RegistryKind, WebhookSettings};
-use darner_proto::oci::{ImageName, is_file_url};
+use darner_proto::oci::is_file_url;
 
 // The target nodes and the limits of a job.
 #[derive(Debug, Args)]
@@ -38,10 +38,7 @@ impl JobTargetArgs {
     /// The request body for a job that preheats these images and files.
     pub(super) fn job_body(&self, names: &[String]) -> JobPlan {
         let (files, images): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_file_url(name));
-        let images: Vec<_> = images
-            .into_iter()
-            .map(|name| without_scheme(name))
-            .collect();
+        let images: Vec<_> = images.into_iter().cloned().collect();
         JobPlan {
             images,
             files: files.into_iter().cloned().collect(),
@@ -79,13 +76,5 @@ impl JobTargetArgs {
             pull_secrets: self.pull_secret.clone(),
             service_account: self.service_account.clone(),
         }
-    }
-}
-
-/// Writes out a name that begins with `hf://` or `docker://`, which managers of earlier versions do not take.
-fn without_scheme(name: &str) -> String {
-    match name.parse::<ImageName>() {
-        Ok(image) if name.contains("://") => image.to_string(),
-        _ => name.to_owned(),
     }
 }

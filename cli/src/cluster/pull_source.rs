@@ -51,20 +51,7 @@ impl PullSource {
         let filter = query.filter(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => {
-                let page: WithJson<List<PullView>> = match ask(client, PULLS, query).await {
-                    // Version 0.2.0 refuses this parameter.
-                    Err(ClientError::Refused {
-                        status: StatusCode::BAD_REQUEST,
-                        ..
-                    }) if query.checks.is_some() => {
-                        let query = PullQuery {
-                            checks: None,
-                            ..query.clone()
-                        };
-                        ask(client, PULLS, &query).await?
-                    }
-                    page => page?,
-                };
+                let page: WithJson<List<PullView>> = ask(client, PULLS, query).await?;
                 let has_more = page.next.is_some();
                 Ok((page.into_items(), has_more))
             }
@@ -84,10 +71,7 @@ impl PullSource {
 
     pub(super) async fn pull(&self, id: PullId) -> Result<WithJson<PullView>, ClientError> {
         match self {
-            Self::Manager(client) => {
-                let pull = client.get(&format!("{PULLS}/{id}")).await;
-                pull.map(WithJson::with_defaults)
-            }
+            Self::Manager(client) => client.get(&format!("{PULLS}/{id}")).await,
             Self::Mirror(mirror) => {
                 let mut pulls = mirror.pulls().await?.into_iter();
                 pulls
@@ -157,7 +141,7 @@ impl PullSource {
         }
     }
 
-    /// `None` from a mirror, and from managers up to 0.4.0.
+    /// `None` from a mirror.
     pub(super) async fn pod_waits(
         &self,
         query: &PeriodQuery,
@@ -165,13 +149,7 @@ impl PullSource {
         let Self::Manager(client) = self else {
             return Ok(None);
         };
-        match ask(client, "/api/v1/pod-waits", query).await {
-            Err(ClientError::Refused {
-                status: StatusCode::NOT_FOUND,
-                ..
-            }) => Ok(None),
-            waits => waits.map(Some),
-        }
+        ask(client, "/api/v1/pod-waits", query).await.map(Some)
     }
 
     pub(super) async fn disk(&self, node: &HostId) -> Result<WithJson<DiskView>, ClientError> {

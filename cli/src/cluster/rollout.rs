@@ -91,7 +91,7 @@ impl RolloutArgs {
         } else {
             ask(api, &query).await?
         };
-        let answer = answer_of(&rollout);
+        let answer = rollout.answer;
         if rollout.json["answer"].is_null() {
             set_field(&mut rollout.json, "/answer", serde_json::json!(answer));
         }
@@ -130,7 +130,7 @@ async fn wait(
     let mut last = ask(api, query).await;
     loop {
         let progress = match &last {
-            Ok(rollout) => match answer_of(rollout) {
+            Ok(rollout) => match rollout.answer {
                 RolloutAnswer::Done | RolloutAnswer::NoSuchImage => return last,
                 RolloutAnswer::NotDone | RolloutAnswer::NotKnown => line(rollout),
             },
@@ -156,13 +156,8 @@ async fn wait(
     }
 }
 
-/// Managers of earlier versions send no `answer`.
-fn answer_of(rollout: &ImageRollout) -> RolloutAnswer {
-    RolloutAnswer::of(rollout.done, rollout.certain, rollout.tag)
-}
-
 fn line(rollout: &ImageRollout) -> String {
-    let answer = match answer_of(rollout) {
+    let answer = match rollout.answer {
         RolloutAnswer::Done => "done",
         RolloutAnswer::NotDone => "not done",
         RolloutAnswer::NoSuchImage => "no such image",

@@ -40,9 +40,6 @@ const REGISTRIES: ApiTable<RegistryRule> = CliTable {
         column("PRIVATE", Keep, |it| {
             cells::text_if(it.keep_private_on_node, "kept on the node")
         }),
-        column("PASSWORDS", Keep, |it| {
-            cells::text_if(it.seeds_see_passwords, "seen by seeds")
-        }),
     ],
 };
 
@@ -114,9 +111,6 @@ pub(crate) struct ClusterRegistryArgs {
     /// Keep its private content on the node that read it
     #[arg(long)]
     keep_private_on_node: bool,
-    /// Only for nodes of earlier versions: send clients' passwords to a seed
-    #[arg(long)]
-    seeds_see_passwords: bool,
     /// Add it with default settings, which is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
     #[arg(long)]
     defaults: bool,
@@ -149,7 +143,7 @@ impl ClusterLimitArgs {
 
 impl ClusterBlockArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
-        // A manager of an earlier version stores any text, so the normal form is sent.
+        // Blocks are compared in their normal form.
         let added = self.what.iter().filter(|_| !self.undo);
         let normal = added.map(|what| what.parse().map(|it: Blocked| it.to_string()));
         let normal: Result<Vec<_>, _> = normal.collect();
@@ -238,7 +232,6 @@ impl ClusterRegistryArgs {
             max_connections: self.max_connections,
             username: self.username.clone(),
             keep_private_on_node: self.keep_private_on_node,
-            seeds_see_passwords: self.seeds_see_passwords,
         };
         let has_settings = rule != RegistryRule::default();
         rule.registry.clone_from(&self.registry);

@@ -259,7 +259,7 @@ fn hit_ratio(sums: TrafficSums) -> Option<String> {
     Some(format!("{:.1} %", sums.hit_ratio()? * 100.0))
 }
 
-/// The cluster's version, or how far an upgrade is. Managers before 0.2.0 do not say.
+/// The cluster's version, or how far an upgrade is.
 fn versions(overview: &Overview) -> Option<String> {
     let version = |it: &RunningVersion| printable(&it.version);
     let with_count = |it: &RunningVersion| format!("{} ({})", version(it), it.processes);
@@ -276,7 +276,7 @@ fn versions(overview: &Overview) -> Option<String> {
     }
 }
 
-/// `None` without sites, and from managers up to 0.2.0.
+/// `None` without sites.
 fn sites(overview: &Overview) -> Option<String> {
     let sites = overview.sites;
     if sites.count == 0 {

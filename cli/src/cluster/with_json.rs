@@ -42,12 +42,6 @@ impl<T: Serialize> WithJson<T> {
             value,
         }
     }
-
-    /// Adds the fields that an earlier manager lacks to the JSON.
-    pub(super) fn with_defaults(mut self) -> Self {
-        add_missing(&mut self.json, json!(self.value));
-        self
-    }
 }
 
 impl<T> WithJson<T> {
@@ -86,23 +80,6 @@ fn pairs<T>(values: Vec<T>, array: Option<&Value>) -> Vec<WithJson<T>> {
     std::iter::zip(values, elements.cloned())
         .map(|(value, json)| WithJson { value, json })
         .collect()
-}
-
-fn add_missing(document: &mut Value, complete: Value) {
-    match (document, complete) {
-        (Value::Object(fields), Value::Object(complete)) => {
-            for (key, value) in complete {
-                add_missing(fields.entry(key).or_insert(Value::Null), value);
-            }
-        }
-        (Value::Array(elements), Value::Array(complete)) => {
-            for (element, value) in elements.iter_mut().zip(complete) {
-                add_missing(element, value);
-            }
-        }
-        (missing @ Value::Null, value) => *missing = value,
-        _ => {}
-    }
 }
 
 /// Replaces the field at a JSON pointer, and creates the objects on the way. Null removes the field.

@@ -32,7 +32,6 @@ pub(super) struct FoundMirror {
     pub(super) listen: SocketAddr,
     /// `None` if no mirror answers.
     pub(super) connection: Option<MirrorConnection>,
-    /// Also `None` for a mirror of an earlier version.
     pub(super) description: Option<MirrorDescription>,
     pub(super) findings: Vec<Finding>,
 }
@@ -95,7 +94,7 @@ impl FoundMirror {
                 .await;
             return Some(relay_finding(address, check));
         }
-        let found = "not tried: that needs a running mirror of 0.3.0 or later with this setting";
+        let found = "not tried: that needs a running mirror with this setting";
         let address = given.relay.address.as_ref()?;
         Some(Finding::note("relay", address, found))
     }

@@ -146,7 +146,7 @@ fn link(mut rest: &str) -> (Option<String>, &str) {
         let (name, after) = rest.split_at(end.map_or(rest.len(), |(at, _)| at));
         let (value, after) = value(after);
         if name.eq_ignore_ascii_case("href") && found.is_none() {
-            found = value.map(unescaped);
+            found = value.map(|it| html_escape::decode_html_entities(it.trim()).into_owned());
         }
         rest = after;
     }
@@ -168,40 +168,6 @@ fn value(rest: &str) -> (Option<&str>, &str) {
     let end = after.find(|character: char| character.is_ascii_whitespace() || character == '>');
     let (value, after) = after.split_at(end.unwrap_or(after.len()));
     (Some(value), after)
-}
-
-/// Without the entities that servers write into links.
-fn unescaped(text: &str) -> String {
-    let mut unescaped = String::new();
-    let mut rest = text.trim();
-    while let Some((before, after)) = rest.split_once('&') {
-        unescaped.push_str(before);
-        let entity = after.split_once(';');
-        let entity = entity.and_then(|(name, after)| Some((character(name)?, after)));
-        let (character, after) = entity.unwrap_or(('&', after));
-        unescaped.push(character);
-        rest = after;
-    }
-    unescaped + rest
-}
-
-/// The letter that an entity stands for: one of HTML's own syntax, or any by its number.
-fn character(entity: &str) -> Option<char> {
-    Some(match entity {
-        "lt" => '<',
-        "gt" => '>',
-        "quot" => '"',
-        "apos" => '\'',
-        "amp" => '&',
-        _ => {
-            let number = entity.strip_prefix('#')?;
-            let number = match number.strip_prefix(['x', 'X']) {
-                Some(digits) => u32::from_str_radix(digits, 16),
-                None => number.parse(),
-            };
-            char::from_u32(number.ok()?)?
-        }
-    })
 }
 
 #[cfg(test)]

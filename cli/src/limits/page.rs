@@ -45,7 +45,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("requests in progress", count(config::MAX_REQUESTS), "they wait; `[registry] max_requests` sets it"),
         ("requests that wait", count(mirror::requests::MAX_QUEUED), "503, or 404 for a blob"),
         ("size of an image's config for [fast unpacking](../how-to/fast-unpack.md)", size(darner_service::fast_unpack::MAX_CONFIG), "containerd unpacks the image"),
-        ("images that fast unpacking works on at a time", count(darner_unpack::MAX_PLACES), "the same"),
+        ("images that fast unpacking works on at a time", count(darner_fast_unpack::MAX_PLACES), "the same"),
         ("records of pulls on a node", count(mirror::records::MAX_KEPT), "the oldest is dropped, checks of tags first; totals stay exact"),
         ("layers in a record", count(pulls::MAX_LAYERS), "the quickest are left off; their bytes count"),
         ("running pulls that a node lists", count(pulls::MAX_RECORDS), "the newest appear when they end"),

@@ -4,7 +4,7 @@
 //! and Podman refuse `oci:DIR` if it has a second entry. So an annotation of the entry names a blob, which is an ordinary OCI
 //! index. `darner import` reads the entries of that index in place of the annotated entry.
 //!
-//! The annotation is optional, and earlier versions ignore it.
+//! The annotation is optional.
 
 use darner_proto::oci::media_type::OCI_INDEX;
 use serde_json::{Value, json};

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, SigningKey, TaskId};
 use darner_proto::piece_set::PieceSet;
-use darner_proto::scheduler::{Join, MAX_RATES, NodeMessage, Outcome, ParentRate, Progress};
+use darner_proto::scheduler::{Join, NodeMessage, Outcome, Progress};
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
 use darner_proto::wire::scheduler_message::Body;
@@ -28,8 +28,6 @@ const SEND_QUEUE: usize = 64;
 /// The number of connections opened concurrently.
 const CONNECT_BATCH: usize = 64;
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// The throughput that children report for every parent, in bytes per second.
-const RATE: u64 = 100_000_000;
 /// The number of hosts that send before waiting for the scheduler to catch up.
 const SEND_BATCH: usize = 256;
 /// Keys per inventory message.
@@ -50,11 +48,10 @@ struct Node {
     inbox: Arc<Mutex<FleetNodeInbox>>,
 }
 
-/// When a node's pending join was sent, and its current parents.
+/// When a node's pending join was sent.
 #[derive(Default)]
 struct FleetNodeInbox {
     join_sent_at: Option<Instant>,
-    parents: Vec<String>,
 }
 
 #[derive(Default)]
@@ -229,7 +226,6 @@ impl Fleet {
                 gained: vec![pieces..pieces + run],
                 upstream_bytes: 0,
                 upstream_ranges: None,
-                rates: self.rates(node),
                 queued: false,
                 wait: None,
                 is_complaint: false,
@@ -241,18 +237,6 @@ impl Fleet {
             reported += u64::from(run);
         }
         Ok(reported)
-    }
-
-    /// The throughput that a node reports for each of its parents.
-    fn rates(&self, node: usize) -> Vec<ParentRate> {
-        let inbox = self.nodes[node].inbox.lock();
-        let rates = inbox.parents.iter().filter_map(|parent| {
-            Some(ParentRate {
-                parent: parent.parse().ok()?,
-                bytes_per_second: RATE,
-            })
-        });
-        rates.take(MAX_RATES).collect()
     }
 
     /// `count` hosts leave their task and rejoin it, and each is assigned new parents.
@@ -324,13 +308,11 @@ async fn open(
     let (reader_inbox, reader_counts) = (inbox.clone(), counts.clone());
     let receiving = async move {
         while let Ok(Some(message)) = incoming.message().await {
-            let Some(Body::Parents(parents)) = message.body else {
+            let Some(Body::Parents(_)) = message.body else {
                 continue;
             };
             reader_counts.answered.fetch_add(1, Ordering::Relaxed);
             let mut inbox = reader_inbox.lock();
-            let parents = parents.parents.into_iter();
-            inbox.parents = parents.filter_map(|one| Some(one.host?.id)).collect();
             if let Some(since) = inbox.join_sent_at.take() {
                 reader_counts.latencies.lock().push(since.elapsed());
             }

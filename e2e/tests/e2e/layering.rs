@@ -40,7 +40,7 @@ const OWNERS: [(&str, &[&str]); 8] = [
             "manager/src/rpc",
             "manager/src/server",
             "manager/src/swarms",
-            "cli/unpack/src/containerd",
+            "runtimes/fast-unpack/src/containerd",
         ],
     ),
     ("foca", &["service/src/gossip"]),

@@ -159,8 +159,7 @@ pub struct RegistryRule {
     /// CA certificates to trust in place of the system's, PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 0, for
-    /// huggingface.co 60.
+    /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(maximum = 86400))]
     #[serde(deserialize_with = "darner_service::values::json::seconds")]
@@ -190,9 +189,6 @@ pub struct RegistryRule {
     /// Private content of this registry stays on the node that read it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_private_on_node: bool,
-    /// Only for nodes of earlier versions: they send clients' passwords for this registry to a seed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub seeds_see_passwords: bool,
 }
 
 /// Bandwidth of one node in bytes per second; unlimited where left out.

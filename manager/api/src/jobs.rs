@@ -47,7 +47,7 @@ pub struct Job {
     #[serde(default)]
     pub digests: Vec<Option<String>>,
     /// For each image, the digests of the manifests that nodes load: one for each of their platforms. They differ from the
-    /// image's digest if that is an index. Models have none, and nodes up to 0.3.0 report none.
+    /// image's digest if that is an index. Models have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manifests: Vec<Vec<String>>,
     /// The URLs of files, without queries where they are shown.

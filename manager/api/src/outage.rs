@@ -20,8 +20,7 @@ pub struct OutageForecast {
     pub verdict: OutageVerdict,
     /// One sentence, such as "41 of 44 images would still pull".
     pub summary: String,
-    /// The kind of outage that the forecast is for. Missing from managers up to 0.5.0.
-    #[serde(default)]
+    /// The kind of outage that the forecast is for.
     pub assumption: String,
     /// The number of images.
     pub images: usize,

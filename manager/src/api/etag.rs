@@ -11,8 +11,6 @@ use axum::middleware::Next;
 use axum::response::Response;
 use sha2::{Digest as _, Sha256};
 
-use crate::random::hex;
-
 /// How many bytes of the hash make up the ETag.
 const ETAG_BYTES: usize = 16;
 
@@ -51,7 +49,7 @@ async fn tagged(request_headers: &HeaderMap, response: Response) -> Response {
 
 fn etag_of(bytes: &[u8]) -> HeaderValue {
     let hash = Sha256::digest(bytes);
-    let tag = format!("\"{}\"", hex(&hash[..ETAG_BYTES]));
+    let tag = format!("\"{}\"", hex::encode(&hash[..ETAG_BYTES]));
     HeaderValue::try_from(tag).unwrap_or(HeaderValue::from_static("\"\""))
 }
 

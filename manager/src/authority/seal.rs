@@ -32,7 +32,7 @@ pub enum SealError {
 impl Seal {
     /// Parses the key from hexadecimal digits.
     pub(crate) fn new(digits: &Secret) -> Result<Self, SealError> {
-        let bytes = crate::random::from_hex(digits.reveal()).ok_or(SealError::Key)?;
+        let bytes = hex::decode(digits.reveal()).map_err(|_| SealError::Key)?;
         let key = UnboundKey::new(&AES_256_GCM, &bytes).map_err(|_| SealError::Key)?;
         Ok(Self(LessSafeKey::new(key)))
     }

@@ -362,12 +362,12 @@ pub(super) mod hexadecimal {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
     pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&crate::random::hex(bytes))
+        to.serialize_str(&hex::encode(bytes))
     }
 
     pub(super) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<Vec<u8>, D::Error> {
         let text = String::deserialize(from)?;
-        crate::random::from_hex(&text).ok_or_else(|| D::Error::custom("not hexadecimal digits"))
+        hex::decode(&text).map_err(|_| D::Error::custom("not hexadecimal digits"))
     }
 }
 
@@ -391,7 +391,7 @@ mod maybe_hexadecimal {
         let Some(text) = Option::<String>::deserialize(from)? else {
             return Ok(None);
         };
-        let bytes = crate::random::from_hex(&text);
+        let bytes = hex::decode(&text).ok();
         bytes
             .map(Some)
             .ok_or_else(|| D::Error::custom("not hexadecimal digits"))

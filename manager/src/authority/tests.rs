@@ -365,7 +365,7 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
     for test_db in TestDatabase::each() {
         let plain = opened(&test_db).await;
         let before = plain.state().await.unwrap();
-        let key = crate::random::hex(before.signing().unwrap().key.as_ref().unwrap());
+        let key = hex::encode(before.signing().unwrap().key.as_ref().unwrap());
         let document = async || stored::read(&plain.shared.database).await.unwrap().1;
         assert!(document().await.contains(&key));
         let open =
@@ -380,7 +380,7 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         join(&sealed, &token, "a").await.unwrap();
         sealed.rotate("test").await.unwrap();
         let now = sealed.state().await.unwrap();
-        let key = crate::random::hex(now.signing().unwrap().key.as_ref().unwrap());
+        let key = hex::encode(now.signing().unwrap().key.as_ref().unwrap());
         assert!(!document().await.contains(&key));
         let error = open(&settings(&[])).await.unwrap_err();
         assert!(matches!(

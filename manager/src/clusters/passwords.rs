@@ -10,7 +10,6 @@ use darner_service::secret::Secret;
 
 use super::ClusterError;
 use crate::authority::seal::{Seal, SealError};
-use crate::random;
 
 /// Passwords by registry. `Debug` does not show them.
 #[derive(Debug, Clone, Default)]
@@ -85,7 +84,7 @@ impl RegistryPasswords {
                 password.reveal().as_bytes(),
             );
             let bytes = bytes.map_err(ClusterError::Seal)?;
-            sealed.insert(registry, random::hex(&bytes));
+            sealed.insert(registry, hex::encode(bytes));
         }
         serde_json::to_string(&sealed).map_err(|error| super::invalid_cluster(&error).into())
     }
@@ -109,7 +108,7 @@ impl RegistryPasswords {
                 source: error,
             };
             let seal = seal.ok_or(SealError::Sealed);
-            let bytes = random::from_hex(&sealed).unwrap_or_default();
+            let bytes = hex::decode(&sealed).unwrap_or_default();
             let opened =
                 seal.and_then(|seal| seal.open(&associated_data(cluster, &registry), &bytes));
             let opened = opened.map_err(sealed_by)?;

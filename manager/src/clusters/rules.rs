@@ -41,7 +41,7 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
     })
 }
 
-/// The rules that have no effect, each with the reason. Earlier versions accepted them.
+/// The rules that have no effect, each with the reason. Stored rules may have some.
 pub(super) fn ineffective(rules: &NodeRules) -> Vec<Invalid> {
     let blocks = rules.blocked.iter();
     let blocks = blocks.filter_map(|text| text.parse::<Blocked>().err());
@@ -122,7 +122,6 @@ fn upstream(
         max_connections: rule.max_connections.unwrap_or(0),
         login: rule.username.as_ref().map(login).transpose()?,
         keep_private_on_node: rule.keep_private_on_node,
-        seeds_see_passwords: rule.seeds_see_passwords,
     })
 }
 

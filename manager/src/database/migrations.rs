@@ -52,11 +52,15 @@ pub(super) fn postgres() -> Migrator {
 }
 
 pub(super) fn sqlite_additions() -> Migrator {
-    additions(embedded!("additions/sqlite": 1 "0001_pod_waits", 2 "0002_unpacking",))
+    additions(
+        embedded!("additions/sqlite": 1 "0001_pod_waits", 2 "0002_unpacking", 3 "0003_rules_without_passwords",),
+    )
 }
 
 pub(super) fn postgres_additions() -> Migrator {
-    additions(embedded!("additions/postgres": 1 "0001_pod_waits", 2 "0002_unpacking",))
+    additions(
+        embedded!("additions/postgres": 1 "0001_pod_waits", 2 "0002_unpacking", 3 "0003_rules_without_passwords",),
+    )
 }
 
 fn additions(mut migrator: Migrator) -> Migrator {

@@ -422,6 +422,36 @@ async fn the_waits_of_0_5_0_are_kept_and_that_version_can_add_more() {
     }
 }
 
+#[tokio::test]
+async fn stored_rules_lose_the_setting_for_passwords_and_nothing_else() {
+    const RULES: &str = r#"{"rules":{"upstreams":[{"registry":"r.example","keep_private_on_node":true,"seeds_see_passwords":true}]}}"#;
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let mut tx = database.begin().await.unwrap();
+        sqlx::query("DELETE FROM _darner_additions WHERE version = 3")
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        sqlx::query("UPDATE cluster SET document = $1")
+            .bind(RULES)
+            .execute(&mut *tx)
+            .await
+            .unwrap();
+        tx.commit(&database).await.unwrap();
+        database.close().await;
+
+        let database = test_db.open().await;
+        let mut connection = database.read().await.unwrap();
+        let document: String = sqlx::query_scalar("SELECT document FROM cluster")
+            .fetch_one(&mut *connection)
+            .await
+            .unwrap();
+        let settings: darner_api::clusters::ClusterSettings =
+            serde_json::from_str(&document).unwrap();
+        assert!(settings.rules.upstreams[0].keep_private_on_node);
+    }
+}
+
 /// Both kinds have the same schema.
 #[test]
 fn both_schemas_have_the_same_migrations() {

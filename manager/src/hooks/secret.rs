@@ -55,7 +55,7 @@ impl StoredSecret {
     fn has_signed(&self, headers: &HeaderMap, body: &[u8]) -> bool {
         let given = headers.get(SIGNATURE);
         let given = given.and_then(|given| given.to_str().ok()?.strip_prefix("sha256="));
-        let Some(signature) = given.and_then(crate::random::from_hex) else {
+        let Some(signature) = given.and_then(|it| hex::decode(it).ok()) else {
             return false;
         };
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);

@@ -215,7 +215,7 @@ async fn secrets_are_hashed_or_sealed() {
     let body = json!({ "zen": "Keep it" }).to_string();
     let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secrets[2].as_bytes());
     let signature = aws_lc_rs::hmac::sign(&key, body.as_bytes());
-    let signature = format!("sha256={}", random::hex(signature.as_ref()));
+    let signature = format!("sha256={}", hex::encode(signature.as_ref()));
     let headers: HeaderMap = [(
         http::HeaderName::from_static("x-hub-signature-256"),
         signature.parse().unwrap(),

@@ -293,7 +293,6 @@ impl Catalog {
         let HeldImageName {
             repository, tags, ..
         } = name;
-        // Nodes of an earlier version report an index only as the meaning of a tag.
         let tag_targets = tags.iter().map(|tag| &tag.named);
         for index in tag_targets.chain(&name.indexes) {
             if *index != image.key.digest && image.indexes.len() < MAX_INDEXES {

@@ -26,7 +26,6 @@ use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::membership::MembershipState;
 use crate::membership::unheard::{NodeContact, summarise};
-use crate::random;
 use crate::users::accounts::decode;
 use crate::users::hash_of;
 
@@ -120,7 +119,7 @@ fn pin_id(pin: &ImagePin) -> String {
     let content = serde_json::json!([pin.name, pin.job, pin.check_every_seconds]);
     format!(
         "{ID_PREFIX}{}",
-        &random::hex(&hash_of(&content.to_string()))[..16]
+        &hex::encode(hash_of(&content.to_string()))[..16]
     )
 }
 

@@ -9,7 +9,6 @@ use darner_proto::oci::{ImageName, Platform};
 use darner_proto::preheat::OrderTarget;
 
 use super::TargetNodes;
-use crate::random;
 use crate::users::hash_of;
 
 #[derive(Debug, Clone)]
@@ -52,7 +51,7 @@ impl IdempotencyKey {
     /// The client's `key`, which is unique within `account`.
     pub fn new(account: &Name, key: &str) -> Self {
         let hash = hash_of(&format!("{account} {key}"));
-        Self(random::hex(&hash))
+        Self(hex::encode(hash))
     }
 
     /// The key of an automatic request: the `number`-th of `name`, which is a `kind` such as a
@@ -60,7 +59,7 @@ impl IdempotencyKey {
     pub fn of(kind: &str, name: &str, number: i64) -> Self {
         // No account name contains a slash.
         let hash = hash_of(&format!("{kind}/{name} {number}"));
-        Self(random::hex(&hash))
+        Self(hex::encode(hash))
     }
 }
 

@@ -133,7 +133,7 @@ impl TagCheck {
             return None;
         }
         let Some(report) = report else {
-            // A node of an earlier version ignores the order, so the next node gets it.
+            // This node has not taken the order, so the next node gets it.
             self.asked.insert(key.role, None);
             return None;
         };
@@ -178,7 +178,7 @@ impl Jobs {
         let why = match begun {
             Ok(answer) => match tokio::time::timeout(TIMEOUT, answer).await {
                 Ok(Ok(meaning)) => return meaning,
-                _ => "no node has answered in time; those of earlier versions cannot ask",
+                _ => "no node has answered in time",
             },
             Err(why) => why,
         };

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 
 use super::objects::{Labels, ObjectKey, PodStatusFields};
 use crate::jobs::kubelet::KubeletOutcome;
-use crate::random;
 use crate::users::hash_of;
 
 pub(super) const PULL_LABEL: &str = "darner/unpack";
@@ -92,7 +91,7 @@ impl NodePull {
         let account = self.service_account.as_deref().unwrap_or_default();
         let secrets = self.pull_secrets.join(",");
         let hash = hash_of(&format!("{purpose} {node} {image} {account} {secrets}"));
-        let name = format!("{POD_PREFIX}{}", random::hex(&hash[..8]));
+        let name = format!("{POD_PREFIX}{}", hex::encode(&hash[..8]));
         ObjectKey::new(&self.namespace, &name)
     }
 

@@ -28,7 +28,7 @@ pub(super) enum ImageSize {
 }
 
 impl RuntimeDisk {
-    /// From a mirror's metrics. `None` if it is of an earlier version, or has not measured yet.
+    /// From a mirror's metrics. `None` if it has not measured yet.
     pub(super) fn of(metrics: &str) -> Option<Self> {
         let gauge = |name: &str| -> Option<u64> {
             let mut lines = metrics.lines().filter_map(|line| line.split_once(' '));

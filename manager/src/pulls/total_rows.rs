@@ -4,7 +4,7 @@
 //! merged into one without a name, so the sums stay exact.
 //!
 //! A row of traffic with preheats has a second row of the kind [`PREHEAT`]. Its `served_bytes` reached nodes, and its
-//! `upstream_bytes` are a part of the first row's. Managers up to 0.3.0 ignore these rows, so they can still open the database.
+//! `upstream_bytes` are a part of the first row's.
 //!
 //! A period is widened to whole hours, and beyond eight days to whole days. Manifests and bypassed pulls are not part of
 //! the saving.

@@ -50,15 +50,17 @@ impl Catalog for CatalogService {
         let caller = PeerCaller::of(&request);
         caller.require(PeerRole::NODES)?;
         let theirs = ImportExchange::parse(&request.get_ref().json)?;
-        let node = theirs.node.as_ref().map(|node| {
-            let role = if node.is_seed {
-                wire::Role::Seed
-            } else {
-                wire::Role::Mirror
-            };
-            super::node_key(&caller, &node.id, role)
-        });
-        let answer = self.imports.exchange(node.transpose()?, theirs).await;
+        let node = theirs
+            .node
+            .as_ref()
+            .ok_or_else(|| Status::invalid_argument("the message names no node"))?;
+        let role = if node.is_seed {
+            wire::Role::Seed
+        } else {
+            wire::Role::Mirror
+        };
+        let node = super::node_key(&caller, &node.id, role)?;
+        let answer = self.imports.exchange(node, theirs).await;
         let answer =
             answer.ok_or_else(|| Status::unavailable("the database has not been read yet"))?;
         let json = answer.to_json().into();

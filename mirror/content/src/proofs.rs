@@ -10,7 +10,7 @@
 //! | imported or private, a file, a manifest | all of it, since a registry that knows a part must get no byte |
 //! | public in another registry, presumed public, or only in public images of the runtime | a range at a random offset |
 //!
-//! Content is *presumed* public if a version up to 0.3.0 took it as public, or its senders were lost. Pods get such content
+//! Content is *presumed* public if it was stored as public without its senders. Pods get such content
 //! only with a proof. Other clients keep it without one, as an upgrade promises, unless this node knows it as imported or private.
 //! Then they need the proof while the registry answers.
 
@@ -295,7 +295,7 @@ impl ContentService {
         })
     }
 
-    /// Proves a manifest that the look-up took from a node, or from records, of an earlier version.
+    /// Proves a manifest that the look-up took from a node or a record that names no senders.
     async fn prove_manifest(
         &self,
         repository: &Repository,

@@ -433,7 +433,7 @@ impl Downloads {
             shutdown,
             ..
         } = &self.inner.parts;
-        // Schedulers of earlier versions lease private content to seeds too.
+        // A seed has no credential for private content, whatever a scheduler asks.
         if lease.task.is_private_task() || blocked.in_all(&lease.task, lease.repositories.iter()) {
             return swarm
                 .send_input(SessionInput::Declined(scheduler, lease))

@@ -9,8 +9,7 @@
 //! private. Manifests, blobs of up to 32 KiB and files with credentials are never shared.
 //!
 //! Only nodes that have joined the task get leases. Each reads with its own client's credentials, so the scheduler
-//! tries all of them. A reader cannot renew those credentials, so it sends one request for all that it has leased. A
-//! scheduler of an earlier version takes the task for a file's, and first leases it to a seed, which declines.
+//! tries all of them. A reader cannot renew those credentials, so it sends one request for all that it has leased.
 
 pub mod offers;
 mod outage;

@@ -40,7 +40,6 @@ pub(crate) fn downloads(directory: &std::path::Path) -> Downloads {
     let options = StoreOptions::new(directory.join("store"), Some(1 << 30));
     let me = host("me", Role::Mirror);
     let inventory = InventoryCallbacks {
-        sending: Arc::new(|| (0, 0)),
         keys: Arc::new(Vec::new),
         holds: Arc::new(|_| false),
     };

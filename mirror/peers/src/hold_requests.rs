@@ -1,7 +1,6 @@
 //! Requests by another node to download and hold a file that was put into the cluster there. The
 //! node repeats the request until this one holds the file.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
@@ -11,7 +10,6 @@ use darner_mirror_store::{ContentTtl, MAX_TTL_SECONDS, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::HELD_BYTES;
-use futures_util::future::BoxFuture;
 
 use crate::availability::{parse_size, value};
 use crate::{PeerServerState, PieceRefusal};
@@ -20,11 +18,6 @@ use crate::{PeerServerState, PieceRefusal};
 pub const MAX_HOLDS: usize = 16;
 /// The delay that a node is told when no permit is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Learns which stored content another node wants this one to keep.
-pub trait HoldObserver: Debug + Send + Sync {
-    fn held(&self, digest: Digest, size: u64) -> BoxFuture<'_, ()>;
-}
 
 /// `POST /tasks/<digest>/hold?size=…[&seconds=…]`: returns how many bytes this node holds.
 pub(crate) async fn hold(
@@ -52,7 +45,6 @@ pub(crate) async fn hold(
                 let ttl = ContentTtl::lasting(Duration::from_secs(seconds), true);
                 serving.store.set_ttl(&digest, size, ttl)?;
             }
-            serving.hold_observer.held(digest, size).await;
             size
         }
         None => download_progress(&serving, &digest, size).await?,

@@ -89,7 +89,6 @@ pub struct PeerServerState {
     pub upload_queue: UploadQueue,
     /// Permits for downloads that other nodes request with `hold`.
     pub holds: Arc<Semaphore>,
-    pub hold_observer: Arc<dyn hold_requests::HoldObserver>,
     pub bandwidth: Bandwidth,
     pub metrics: PiecesMetrics,
     /// `None` unless the cluster works without servers.
@@ -104,18 +103,10 @@ pub struct PiecesMetrics {
     uploads: Counter,
     busy: Counter,
     uploading: Gauge,
-    /// Always zero.
-    tickets: Counter,
     forbidden: Counter,
 }
 
 impl PiecesMetrics {
-    /// The number of uploads in progress, and the bytes of pieces sent so far.
-    pub fn sending(&self) -> (u32, u64) {
-        let running = u32::try_from(self.uploading.get()).unwrap_or(0);
-        (running, self.uploaded_bytes.get())
-    }
-
     pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
@@ -138,11 +129,6 @@ impl PiecesMetrics {
                 "uploads_running",
                 "Uploads in progress, each of some consecutive pieces",
                 new.uploading.clone(),
-            );
-            registry.register(
-                "private_tickets",
-                "Always 0: nodes prove the key of a private blob, and need no ticket",
-                new.tickets.clone(),
             );
             registry.register(
                 "private_refused",

@@ -5,7 +5,7 @@
 //! guessed, and is skipped.
 //!
 //! A sample has 2 KiB. If the registry ignores ranges, it comes from the start of the blob. The media type in the
-//! blob's link records that, and earlier versions ignore it.
+//! blob's link records that.
 
 use std::collections::HashSet;
 use std::ops::Range;

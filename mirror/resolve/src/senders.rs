@@ -26,7 +26,7 @@ pub fn stated_senders(
     }
 }
 
-/// For bytes from a node of an earlier version, or from an interrupted download.
+/// For bytes from a node that names no senders, or from an interrupted download.
 pub fn unrecorded_senders(store: &ContentStore, digest: &Digest) -> Senders {
     match store.listed(digest) {
         Some(_) => Senders::default(),

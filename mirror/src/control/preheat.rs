@@ -32,9 +32,9 @@ use darner_proto::preheat::{
     OrderTarget,
 };
 use darner_service::directory::orders::Orders;
+use darner_service::pre_pull_unpacker::UnpackerConnection;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
-use darner_service::unpacker::UnpackerConnection;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use darner_mirror_content::outage::OutageCover;
 use darner_mirror_download::sharing::offers::PrivateOffers;
 use darner_mirror_imports::{KnownImports, announced_keys};
-use darner_mirror_peers::PiecesMetrics;
 use darner_mirror_store::{ContentStore, StoreEvent};
 use darner_mirror_swarm::sessions::SessionInput;
 use darner_mirror_swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
@@ -149,7 +148,6 @@ pub(super) fn inventory(
     imports: &KnownImports,
     outage: &OutageCover,
     me: &AdvertisedHost,
-    pieces: PiecesMetrics,
 ) -> InventoryCallbacks {
     let (listed, handle) = (store.clone(), store.clone());
     let (listed_offers, offers) = (offers.clone(), offers.clone());
@@ -159,7 +157,6 @@ pub(super) fn inventory(
     let of_imports = move || announced_keys(&imports, &me);
     let listed_imports = of_imports.clone();
     InventoryCallbacks {
-        sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
             let mut keys = listed.keys();
             let repositories = listed.repository_names();

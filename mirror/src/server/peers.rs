@@ -48,7 +48,6 @@ pub(super) fn server(
         files: upstreams.files().clone(),
         role: settings.mirror.role,
         upload_queue: UploadQueue::open(settings.pieces.upload_slots, shutdown),
-        hold_observer: node.imports.clone(),
         holds: Arc::new(Semaphore::new(MAX_HOLDS)),
         bandwidth: bandwidth.clone(),
         metrics,

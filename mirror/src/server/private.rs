@@ -1,5 +1,5 @@
 //! Assembles what private content needs: a separate store with separate downloads, so that it cannot leak into the
-//! public ones, also after a rollback to an earlier version.
+//! public ones.
 
 use std::sync::Arc;
 

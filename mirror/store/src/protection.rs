@@ -3,8 +3,7 @@
 //! A new tag, link or withdrawal is unprotected. At a limit, unprotected records are dropped first, down to their share. So
 //! they displace no protected record unless those fill the rest.
 //!
-//! A stored tag or link ends with a byte for its protection. Versions up to 0.3.0 neither read nor write that byte, and
-//! their records count as protected.
+//! A stored tag or link ends with a byte for its protection. A record without that byte counts as protected.
 
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
@@ -94,7 +93,7 @@ pub(super) fn with_protection(mut fields: Vec<u8>, is_protected: bool) -> Vec<u8
     fields
 }
 
-/// The protection that follows `fields` in a stored value; `None` if an earlier version wrote the value.
+/// The protection that follows `fields` in a stored value; `None` if the value ends before it.
 pub(super) fn stored_protection(value: &[u8], fields: &[u8]) -> Option<bool> {
     value.get(fields.len()).map(|byte| *byte == 1)
 }

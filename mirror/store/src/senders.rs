@@ -1,7 +1,7 @@
 //! Which registries have sent a content to an anonymous request. Only that makes it public under a registry's name. In the
 //! store for private content, the senders have sent it to a login.
 //!
-//! The records are in a table of the index that versions up to 0.3.0 ignore. What those versions have stored, except
+//! The records are in a table of the index. What was stored before that table existed, except
 //! for imports, becomes *presumed* public when the store opens. The record of held content is never dropped.
 
 use std::collections::HashMap;

@@ -3,7 +3,7 @@
 //!
 //! The `target` of a withdrawal is `None` for the whole repository.
 //!
-//! 10,000 are kept, in a table of the index that earlier versions ignore. Those without [protection](super::protection) are
+//! 10,000 are kept, in a table of the index. Those without [protection](super::protection) are
 //! dropped first. The record that a dropped withdrawal has outranked is dropped with it.
 
 use std::collections::HashMap;
@@ -30,7 +30,7 @@ struct WithdrawalRecord {
     is_protected: bool,
 }
 
-/// `was_held` and `is_protected` by the stored byte. Versions up to 0.3.0 write the first two.
+/// `was_held` and `is_protected` by the stored byte. The order is part of the format.
 const FLAGS: [(bool, bool); 4] = [(false, false), (true, true), (true, false), (false, true)];
 
 #[derive(Debug, Default)]

@@ -1,7 +1,5 @@
 //! Records the contents of which clients have received bytes that turned out wrong. A client may keep those bytes and
 //! request only the rest, also after a restart of this process.
-//! Earlier versions ignore this record of the index.
-//!
 //! A node refuses to resume such content for a week, and refuses ranges that end before its end for ten minutes, since it
 //! cannot tell a client that resumes from one that reads a part.
 

@@ -67,8 +67,6 @@ pub struct InventoryCallbacks {
     pub keys: Arc<dyn Fn() -> Vec<Digest> + Send + Sync>,
     /// Whether a key is held.
     pub holds: Arc<dyn Fn(&Digest) -> bool + Send + Sync>,
-    /// Runs of pieces being sent now, and the bytes of pieces sent so far.
-    pub sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
 }
 
 /// Two machines with the same id take each other's session at least this often.
@@ -372,7 +370,6 @@ impl SwarmDriver {
                 let stop = self.shutdown.cancellation().child_token();
                 let me = link::LinkLocalNode {
                     host: self.swarm.me.clone(),
-                    sending: self.inventory.sending.clone(),
                     connector: self.connector(&scheduler),
                     duplicate_id: self.swarm.duplicate_id.clone(),
                 };

@@ -3,11 +3,10 @@
 //! If messages pile up because the scheduler is overloaded, the node opens a new session and announces everything
 //! again, slowly.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::HostId;
-use darner_proto::scheduler::{Load, NodeMessage, SchedulerMessage};
+use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
 use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
@@ -28,9 +27,7 @@ use super::DuplicateIdReport;
 
 /// The length of the queue of messages to a scheduler. If it overflows, the session is restarted.
 pub(super) const OUTGOING: usize = 1024;
-/// The heartbeat interval while the node uploads pieces; these heartbeats report its load.
-const BUSY_HEARTBEAT: Duration = Duration::from_secs(1);
-/// The heartbeat interval while it uploads none. A scheduler drops a node that is silent for three times as long.
+///  A scheduler drops a node that is silent for three times as long.
 const HEARTBEAT: Duration = Duration::from_millis(1500);
 /// An HTTP/2 ping is sent to a scheduler that is silent for this long.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2500);
@@ -62,33 +59,8 @@ pub(super) struct SchedulerSession {
 /// This node, as it is presented to a scheduler.
 pub(super) struct LinkLocalNode {
     pub(super) host: AdvertisedHost,
-    /// Runs of pieces being sent now, and the bytes of pieces sent so far.
-    pub(super) sending: Arc<dyn Fn() -> (u32, u64) + Send + Sync>,
     pub(super) connector: Connector,
     pub(super) duplicate_id: DuplicateIdReport,
-}
-
-/// Creates heartbeats, which report the node's load once it has uploaded anything.
-struct HeartbeatSource<'a> {
-    node: &'a LinkLocalNode,
-    reported_bytes: u64,
-}
-
-impl HeartbeatSource<'_> {
-    /// The heartbeat to send now, and the interval until the next.
-    fn beat(&mut self) -> (NodeMessage, Duration) {
-        let (busy, sent) = (self.node.sending)();
-        let sent_bytes = sent.saturating_sub(self.reported_bytes);
-        self.reported_bytes = sent;
-        let next = match (busy, sent_bytes) {
-            (0, 0) => HEARTBEAT,
-            _ => BUSY_HEARTBEAT,
-        };
-        if sent == 0 {
-            return (NodeMessage::Heartbeat, next);
-        }
-        (NodeMessage::Load(Load { busy, sent_bytes }), next)
-    }
 }
 
 /// Keeps a session with `scheduler` at `url` until `stop`.
@@ -193,18 +165,13 @@ async fn run_session(
     let mut incoming = reply.into_inner();
     let overrun = CancellationToken::new();
     let mut is_up = false;
-    let mut heartbeats = HeartbeatSource {
-        node: me,
-        reported_bytes: (me.sending)().1,
-    };
     let mut heartbeat = std::pin::pin!(beat::sleep_within(HEARTBEAT));
     loop {
         let message = tokio::select! {
             message = incoming.message() => message.map_err(SchedulerSessionError::Broken)?,
             () = &mut heartbeat => {
-                let (message, next) = heartbeats.beat();
-                heartbeat.as_mut().reset(beat::within(next));
-                if outgoing.try_send(message).is_err() {
+                heartbeat.as_mut().reset(beat::within(HEARTBEAT));
+                if outgoing.try_send(NodeMessage::Heartbeat).is_err() {
                     return Err(SchedulerSessionError::Overrun);
                 }
                 continue;

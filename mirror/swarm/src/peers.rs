@@ -208,7 +208,7 @@ impl Peers {
         Ok((reply.try_into()?, senders))
     }
 
-    /// Asks an owner to protect its records of a name. Best effort: versions up to 0.3.0 refuse it.
+    /// Asks an owner to protect its records of a name. Best effort.
     pub async fn protect(&self, host: &Host, name: &ResolveRequest) {
         let request = PeerRequest {
             body: wire::ResolveRequest::from(name).encode_to_vec().into(),

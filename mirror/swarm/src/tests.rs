@@ -66,7 +66,6 @@ fn attend(url: String, shutdown: &ProcessShutdown) -> SwarmHandle {
         keepers: None,
     };
     let inventory = InventoryCallbacks {
-        sending: Arc::new(|| (0, 0)),
         keys: Arc::new(Vec::new),
         holds: Arc::new(|_| false),
     };
@@ -100,7 +99,6 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
             gained: vec![piece..piece + 1],
             upstream_bytes: 0,
             upstream_ranges: None,
-            rates: Vec::new(),
             queued: false,
             wait: None,
             is_complaint: false,

@@ -193,7 +193,7 @@ impl ImportList {
             }
         }
         for (replaced, successor) in self.replaced_by(&images) {
-            // The command of version 0.2.0 names no platforms.
+            // An artifact has no platforms.
             if tags == TagChange::KeepPlatforms && !successor.platforms().is_empty() {
                 replaced.check_successor(&successor)?;
             }

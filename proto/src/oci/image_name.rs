@@ -143,7 +143,7 @@ impl FromStr for ImageName {
     }
 }
 
-/// The full name, which earlier versions parse too.
+/// The full name.
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.repository.fmt(f)?;

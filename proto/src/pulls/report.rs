@@ -43,7 +43,7 @@ pub struct TrafficTotal {
     pub served: SourceBytes,
     /// Bytes that reached the node over the network, also for preheats and for other nodes.
     pub fetched: SourceBytes,
-    /// The part of `fetched` that was for preheats and pins. Nodes up to 0.3.0 report none.
+    /// The part of `fetched` that was for preheats and pins.
     #[serde(default)]
     pub preheated: SourceBytes,
 }

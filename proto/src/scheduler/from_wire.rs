@@ -24,10 +24,7 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
                 failure: ping_failure(pinged.failure()),
                 host: pinged.host.parse()?,
             },
-            NodeBody::Load(load) => Self::Load(Load {
-                busy: load.busy,
-                sent_bytes: load.sent_bytes,
-            }),
+            NodeBody::Load(_) => Self::Heartbeat,
             NodeBody::Inventory(inventory) => Self::Inventory {
                 keys: digests(&inventory.keys)?,
                 listed: inventory.listed,
@@ -52,8 +49,7 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
             NodeBody::Find(find) => Self::Find {
                 request: find.request,
                 wanted: match (find.only_spare, find.with_downloads) {
-                    (true, _) if find.shares => super::WantedNodes::KnownHolders,
-                    (true, _) => super::WantedNodes::SpareHolders,
+                    (true, _) => super::WantedNodes::KnownHolders,
                     (false, true) => super::WantedNodes::HoldersAndDownloads,
                     (false, false) => super::WantedNodes::Holders,
                 },
@@ -106,21 +102,9 @@ impl TryFrom<wire::Progress> for Progress {
             },
             wait: progress.wait().cause(),
             is_complaint: progress.complaint,
-            rates: rates(progress.rates)?,
             queued: progress.queued,
             window: progress.window.map(Into::into),
             stuck_at: progress.stuck_at,
-        })
-    }
-}
-
-impl TryFrom<wire::ParentRate> for ParentRate {
-    type Error = Invalid;
-
-    fn try_from(rate: wire::ParentRate) -> Result<Self, Invalid> {
-        Ok(Self {
-            parent: rate.parent.parse()?,
-            bytes_per_second: rate.bytes_per_second,
         })
     }
 }
@@ -295,13 +279,6 @@ fn sources(sources: Vec<wire::Source>) -> Result<Vec<Repository>, Invalid> {
         return Err(Invalid::new("sources", "are more than 16"));
     }
     collect(sources)
-}
-
-fn rates(rates: Vec<wire::ParentRate>) -> Result<Vec<ParentRate>, Invalid> {
-    if rates.len() > MAX_RATES {
-        return Err(Invalid::new("rates", "are more than 8"));
-    }
-    collect(rates)
 }
 
 fn ping_failure(failure: wire::PingFailure) -> Option<PingFailure> {

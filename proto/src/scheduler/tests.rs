@@ -55,10 +55,6 @@ fn node_messages() -> Vec<NodeMessage> {
             queued: true,
             wait: None,
             is_complaint: false,
-            rates: vec![ParentRate {
-                parent: "m-2".parse().expect("valid"),
-                bytes_per_second: 125_000_000,
-            }],
             window: None,
             stuck_at: None,
         }),
@@ -79,7 +75,7 @@ fn node_messages() -> Vec<NodeMessage> {
         NodeMessage::Find {
             request: 3,
             key: task,
-            wanted: WantedNodes::SpareHolders,
+            wanted: WantedNodes::KnownHolders,
         },
     ]
 }

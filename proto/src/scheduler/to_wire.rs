@@ -17,10 +17,6 @@ impl From<&NodeMessage> for wire::NodeMessage {
                 ping_round: Some(*round),
             }),
             NodeMessage::Pinged { host, failure } => NodeBody::Pinged(pinged(host, *failure)),
-            NodeMessage::Load(load) => NodeBody::Load(wire::Load {
-                busy: load.busy,
-                sent_bytes: load.sent_bytes,
-            }),
             NodeMessage::Inventory { keys, listed } => NodeBody::Inventory(wire::Inventory {
                 keys: keys.iter().map(wire_digest).collect(),
                 listed: *listed,
@@ -56,10 +52,7 @@ impl From<&NodeMessage> for wire::NodeMessage {
                 wanted,
             } => NodeBody::Find(wire::Find {
                 with_downloads: *wanted == super::WantedNodes::HoldersAndDownloads,
-                only_spare: matches!(
-                    wanted,
-                    super::WantedNodes::SpareHolders | super::WantedNodes::KnownHolders
-                ),
+                only_spare: *wanted == super::WantedNodes::KnownHolders,
                 shares: *wanted == super::WantedNodes::KnownHolders,
                 request: *request,
                 key: wire_digest(key),
@@ -97,21 +90,11 @@ impl From<&Progress> for wire::Progress {
             gained: ranges_to_wire(&progress.gained),
             upstream_bytes: progress.upstream_bytes,
             upstream_ranges: ranges.into(),
-            rates: progress.rates.iter().map(Into::into).collect(),
             queued: progress.queued,
             window: progress.window.map(Into::into),
             stuck_at: progress.stuck_at,
             wait: wire::ReaderWait::from(progress.wait).into(),
             complaint: progress.is_complaint,
-        }
-    }
-}
-
-impl From<&ParentRate> for wire::ParentRate {
-    fn from(rate: &ParentRate) -> Self {
-        Self {
-            parent: rate.parent.to_string(),
-            bytes_per_second: rate.bytes_per_second,
         }
     }
 }

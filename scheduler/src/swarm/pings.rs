@@ -1,7 +1,6 @@
 //! Lets a node find out whether other nodes can reach it: two others ping it, and their results are passed on.
 //!
-//! Only nodes that ask are pinged, and only results count. So a node of an earlier version, which does neither, causes no
-//! false report.
+//! Only nodes that ask are pinged, and only results count.
 //!
 //! A node asks every ten seconds, and less often above 500 nodes.
 

@@ -151,10 +151,6 @@ impl SchedulerState {
         key: Digest,
         wanted: WantedNodes,
     ) {
-        if wanted == WantedNodes::SpareHolders {
-            let holders = Vec::new();
-            return self.send(session, SchedulerMessage::Found { request, holders });
-        }
         let holders = self.found(&key, session, wanted);
         let is_full = self.searches.is_full(session);
         if !holders.is_empty()

@@ -141,12 +141,8 @@ impl SchedulerState {
             .get(id)
             .filter(|task| !task.windows.positions.is_empty())?;
         let held = &task.participants.get(&node)?.held;
-        // Versions up to 0.3.0 only complain.
-        let of_complaint =
-            (progress.is_complaint && progress.window.is_none()).then(|| held.end_of_run(0));
         let stuck_at = progress
             .stuck_at
-            .or(of_complaint)
             .filter(|piece| *piece < held.pieces() && !held.contains(*piece));
         if let Some(piece) = stuck_at {
             self.relieve_slow_reader(id, node, piece);

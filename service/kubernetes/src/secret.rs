@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use darner_service::identity::ClusterKeyStore;
-use darner_service::identity::token::hex;
 use darner_service::secret::{Secret, is_key};
 use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
@@ -195,7 +194,7 @@ async fn key_in(secret: &KubernetesSecret) -> Result<Secret, KubernetesError> {
         let mut random = [0; 32];
         let filled = aws_lc_rs::rand::fill(&mut random);
         filled.map_err(|_| secret.bad(key, "the system gives no random numbers"))?;
-        Ok(hex(&random))
+        Ok(hex::encode(random))
     };
     let held = secret.with(&[CLUSTER_KEY], make).await?;
     let key = held.get(CLUSTER_KEY).map(|key| key.reveal().trim());

@@ -412,8 +412,8 @@ fn probable_mistake(path: &str) -> Option<&'static str> {
     }
 }
 
-/// Replaces `~/` at the beginning with the home directory; only paths begin like this. A path that
-/// exists literally is kept, because older versions created directories named `~`.
+/// Replaces `~/` at the beginning with the home directory; only paths begin like this. A directory that is
+/// named `~` may hold data, so a path that exists as written is kept.
 pub(super) fn expand_home(item: SettingItem, home: Option<&Path>) -> SettingItem {
     let (SettingValue::Raw(text) | SettingValue::Text(text), Some(home)) = (&item.value, home)
     else {

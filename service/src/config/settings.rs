@@ -335,7 +335,7 @@ settings! {
         /// as root restores it if removed.
         host_root: Option<PathBuf> = path().optional(),
         /// Socket of `darner unpacker`, for `darner preheat --unpack`.
-        unpacker: PathBuf = path().or(crate::unpacker::SOCKET),
+        unpacker: PathBuf = path().or(crate::pre_pull_unpacker::SOCKET),
         /// Socket of `darner fast-unpack`, which unpacks containerd's layers during download. Set by the chart's
         /// `fastUnpack.enabled` and `darner setup --fast-unpack`.
         fast_unpack: Option<PathBuf> = path().optional(),

@@ -97,8 +97,6 @@ settings! {
             .or_empty(),
         /// Disables P2P sharing of private content, so every node reads it upstream.
         keep_private_on_node: bool = boolean().or(false),
-        /// Has no effect: no credential of a client leaves its node.
-        seeds_see_passwords: bool = boolean().or(false),
         /// How long a resolved tag is cached. With `"0s"` a pull sees every completed push. Missing tags are never
         /// cached.
         tag_ttl: Duration = time(parse::duration).or("0s"),

@@ -13,8 +13,8 @@ use darner_proto::wire;
 use darner_proto::wire::pulls_client::PullsClient;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::holdings::random_delay;
 use super::session::with_timeout;
@@ -101,14 +101,9 @@ impl<'a> PullsReporter<'a> {
     pub(super) async fn report(&mut self) {
         loop {
             beat::sleep_within(INTERVAL).await;
-            match self.send().await {
-                Ok(_) => {}
-                // A manager of an earlier version.
-                Err(status) if status.code() == Code::Unimplemented => sleep(IDLE_INTERVAL).await,
-                Err(status) => {
-                    tracing::debug!(code = ?status.code(), "reporting pulls to the manager failed");
-                    sleep(random_delay(RETRY_SPREAD)).await;
-                }
+            if let Err(status) = self.send().await {
+                tracing::debug!(code = ?status.code(), "reporting pulls to the manager failed");
+                sleep(random_delay(RETRY_SPREAD)).await;
             }
         }
     }

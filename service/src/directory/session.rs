@@ -226,10 +226,7 @@ async fn keep_alive(
                 any = true;
                 holdings.acknowledge(reply.get_ref().holdings, sent);
                 let reply = reply.into_inner();
-                // Older managers name the interval only on registration.
-                if reply.keep_alive_ms > 0 {
-                    interval = clamped_interval(reply.keep_alive_ms);
-                }
+                interval = clamped_interval(reply.keep_alive_ms);
                 imports.iter().for_each(|it| it.announce(reply.imports));
                 orders.set_pins(reply.pins);
                 orders.set_orders(reply.orders);

@@ -143,7 +143,7 @@ impl StoredConfiguration {
     fn parse(&mut self, text: &[u8]) -> Result<Option<Configuration>, String> {
         let record: MembershipRecord =
             serde_json::from_slice(text).map_err(|error| error.to_string())?;
-        // Earlier versions stored the host name in the case in which it was configured.
+        // The file may have the host name in the case in which it was configured.
         if !record.manager.eq_ignore_ascii_case(&self.manager) {
             tracing::info!(
                 was = record.manager,

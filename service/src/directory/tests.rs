@@ -60,7 +60,6 @@ fn rules() -> Rules {
             username: "ann".to_owned(),
             password: "canary".to_owned(),
         }),
-        seeds_see_passwords: true,
         keep_private_on_node: false,
     };
     Rules {

@@ -62,28 +62,15 @@ impl ClusterKey {
         let (_, request) = X509CertificationRequest::from_der(request).map_err(unusable)?;
         let public = request.certification_request_info.subject_pki.raw;
         let public = SubjectPublicKeyInfo::from_der(public)?;
-        let written = self.key.reveal();
         // Hexadecimal digits may be in capitals.
-        let shared = written.to_ascii_lowercase();
-        let authority = authority_of(&shared)?;
+        let authority = authority_of(&self.key.reveal().to_ascii_lowercase())?;
         let certificate = self
             .node_certificate(&public, now)?
             .signed_by(&public, &authority)?;
-        let mut issued = IssuedChain {
+        Ok(IssuedChain {
             chain: vec![Bytes::copy_from_slice(certificate.der())],
             authorities: vec![root(&authority)?],
-        };
-        if written != shared {
-            // Nodes of older versions trust only the authority derived from the digits as written. With
-            // the same text they trust this certificate through the link, and this node trusts theirs.
-            let older = authority_of(written)?;
-            let mut link = authority_params()?;
-            link.serial_number = Some(SerialNumber::from_slice(&[2]));
-            let link = link.signed_by(authority.key(), &older)?;
-            issued.chain.push(Bytes::copy_from_slice(link.der()));
-            issued.authorities.push(root(&older)?);
-        }
-        Ok(issued)
+        })
     }
 
     /// A new key, its certificate and that of the authority. They are valid for as long as the authority is.
@@ -236,39 +223,6 @@ mod tests {
             .unwrap()
     }
 
-    /// Issues as older versions do: by one authority, derived from the digits as they are written.
-    #[derive(Debug)]
-    struct LegacyClusterKeyIssuer(ClusterKey);
-
-    impl Issuer for LegacyClusterKeyIssuer {
-        fn issue(&self, request: Vec<u8>) -> IssueFuture<'_> {
-            Box::pin(async move {
-                let (_, request) = X509CertificationRequest::from_der(&request).unwrap();
-                let public = request.certification_request_info.subject_pki.raw;
-                let public = SubjectPublicKeyInfo::from_der(public).unwrap();
-                let authority = authority_of(self.0.key.reveal()).unwrap();
-                let node_certificate = self.0.node_certificate(&public, now_seconds()).unwrap();
-                let node_certificate = node_certificate.signed_by(&public, &authority).unwrap();
-                Ok(IssuedChain {
-                    chain: vec![Bytes::copy_from_slice(node_certificate.der())],
-                    authorities: vec![root(&authority).unwrap()],
-                })
-            })
-        }
-    }
-
-    async fn older(key: &str, id: &str) -> ProcessIdentity {
-        let issuer = ClusterKey::new(Secret::new(key), Role::Mirror.into(), id.parse().unwrap());
-        let (metrics, shutdown) = (IdentityMetrics::default(), ProcessShutdown::default());
-        ProcessIdentity::issued(
-            Arc::new(LegacyClusterKeyIssuer(issuer)),
-            &metrics,
-            &shutdown,
-        )
-        .await
-        .unwrap()
-    }
-
     /// Connects the two. Returns how the server identified the client, and whether the client accepted the server.
     async fn handshake(
         server: &ProcessIdentity,
@@ -357,22 +311,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_key_is_the_same_in_capitals_and_in_a_cluster_that_is_being_upgraded() {
+    async fn a_key_is_the_same_in_capitals() {
         let (lower, capital, mixed) = ("0f0a", "0F0A", "0F0a");
         let (one, other, third) = (
             identity(lower, "one").await,
             identity(capital, "other").await,
             identity(mixed, "third").await,
         );
-        let pairs = [
-            (&one, &other),
-            (&other, &third),
-            (&third, &one),
-            (&one, &older(lower, "old").await),
-            (&other, &older(capital, "old").await),
-            (&third, &older(mixed, "old").await),
-            (&other, &older(lower, "old").await),
-        ];
+        let pairs = [(&one, &other), (&other, &third), (&third, &one)];
         for (number, (left, right)) in pairs.into_iter().enumerate() {
             for (server, client) in [(left, right), (right, left)] {
                 let (accepted, connected) = handshake(server, client).await;

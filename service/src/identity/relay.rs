@@ -2,7 +2,6 @@
 //!
 //! Each key gives a certificate authority of its own, which opens no port of a cluster. A site names a hash of its key among its ALPN
 //! protocols, and both ends then show certificates of that authority. So the key of one site cannot pose as the relay to another.
-//! A site of version 0.2.0 names no key, and gets the first.
 //!
 //! Dates of certificates are ignored: a host with the key can issue any, and sites often have wrong clocks.
 

@@ -23,7 +23,7 @@ pub enum Protocol {
     Grpc,
     /// HTTP/1.1, for pieces.
     Http1,
-    /// HTTP/2 between nodes. Nodes of earlier versions choose HTTP/1.1.
+    /// HTTP/2 between nodes. The client may also choose HTTP/1.1.
     AnyHttp,
 }
 

@@ -113,7 +113,7 @@ impl JoinToken {
     pub fn generate(role: Role) -> Result<Self, aws_lc_rs::error::Unspecified> {
         let mut random = [0; (NUMBER + 32) / 2];
         aws_lc_rs::rand::fill(&mut random)?;
-        let text = hex(&random);
+        let text = hex::encode(random);
         let (number, secret) = text.split_at(NUMBER);
         Ok(Self {
             role,
@@ -233,10 +233,6 @@ fn message(nonce: &[u8], authorities: &[impl AsRef<[u8]>]) -> Vec<u8> {
         message.extend_from_slice(part);
     }
     message
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

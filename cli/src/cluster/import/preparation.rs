@@ -90,7 +90,6 @@ impl ImportPreparation {
     }
 }
 
-/// `None` also from a mirror of version 0.2.0, which lacks the route.
 async fn read_imported(
     mirror: &MirrorClient,
     digest: &Digest,

@@ -30,8 +30,7 @@ const ATTEMPTS: usize = 3;
 
 pub(super) struct ImportUpload<'a> {
     mirror: &'a MirrorClient,
-    /// `None` at a mirror of version 0.2.0, which takes the content as files.
-    id: Option<UploadId>,
+    id: UploadId,
     replace: bool,
 }
 
@@ -63,8 +62,8 @@ impl From<UploadFailure> for ClientError {
 }
 
 impl<'a> ImportUpload<'a> {
-    pub(super) fn new(mirror: &'a MirrorClient, takes_uploads: bool, replace: bool) -> Self {
-        let id = takes_uploads.then(|| RandomState::new().hash_one(std::process::id()));
+    pub(super) fn new(mirror: &'a MirrorClient, replace: bool) -> Self {
+        let id = RandomState::new().hash_one(std::process::id());
         Self {
             mirror,
             id,
@@ -82,10 +81,11 @@ impl<'a> ImportUpload<'a> {
     }
 
     pub(super) async fn end(&self) {
-        if let Some(request) = self.request(Method::DELETE) {
-            // The lease also expires by itself.
-            let _ = self.mirror.send(request.timeout(UPLOAD_LEASE)).await;
-        }
+        // The lease also expires by itself.
+        let _ = self
+            .mirror
+            .send(self.request(Method::DELETE).timeout(UPLOAD_LEASE))
+            .await;
     }
 
     /// Skips what the cluster holds, so a repeated import goes on where it was interrupted.
@@ -111,12 +111,10 @@ impl<'a> ImportUpload<'a> {
         Err(failure.into())
     }
 
-    fn request(&self, method: Method) -> Option<RequestBuilder> {
-        Some(
-            self.mirror
-                .request(method, UPLOADS_PATH)
-                .query(&json!({ "id": self.id? })),
-        )
+    fn request(&self, method: Method) -> RequestBuilder {
+        self.mirror
+            .request(method, UPLOADS_PATH)
+            .query(&json!({ "id": self.id }))
     }
 
     /// Digests with their sizes, in the order in which to send them.
@@ -126,32 +124,15 @@ impl<'a> ImportUpload<'a> {
     ) -> Result<Vec<(Digest, u64)>, ClientError> {
         let contents = images.iter().flat_map(|image| &image.contents);
         let sizes: BTreeMap<_, _> = contents.map(|it| (it.digest, it.size)).collect();
-        if let Some(request) = self.request(Method::POST) {
-            let request = request
-                .query(&json!({ "replace": self.replace }))
-                .json(&BTreeMap::from([("images", images)]));
-            let LackingContents { lacking } = self.mirror.json(request).await?;
-            return Ok(lacking
-                .into_iter()
-                .filter_map(|it| Some((it, *sizes.get(&it)?)))
-                .collect());
-        }
-        let mut lacking = Vec::new();
-        for (digest, size) in sizes {
-            match self
-                .mirror
-                .send(
-                    self.mirror
-                        .request(Method::HEAD, &format!("/file/{digest}")),
-                )
-                .await
-            {
-                Ok(response) if response.headers().get(CONTENT_LENGTH) == Some(&size.into()) => {}
-                Ok(_) | Err(ClientError::Refused { .. }) => lacking.push((digest, size)),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(lacking)
+        let request = self
+            .request(Method::POST)
+            .query(&json!({ "replace": self.replace }))
+            .json(&BTreeMap::from([("images", images)]));
+        let LackingContents { lacking } = self.mirror.json(request).await?;
+        Ok(lacking
+            .into_iter()
+            .filter_map(|it| Some((it, *sizes.get(&it)?)))
+            .collect())
     }
 
     async fn send_blobs(
@@ -191,10 +172,9 @@ impl<'a> ImportUpload<'a> {
         let (file, path) = bundle
             .blob(&digest)?
             .ok_or_else(|| UploadFailure::Missing(digest.to_string()))?;
-        let request = match self.request(Method::PUT) {
-            Some(request) => request.query(&json!({ "digest": digest })),
-            None => self.mirror.request(Method::PUT, &format!("/file/{digest}")),
-        };
+        let request = self
+            .request(Method::PUT)
+            .query(&json!({ "digest": digest }));
         match send_file(self.mirror, request, &digest, file, progress).await {
             Err(ClientError::Refused {
                 status: StatusCode::BAD_REQUEST,

@@ -11,7 +11,15 @@ use super::{files_below, pages, workspace};
 
 const FOREIGN: &str = "cli/tests/cli/docs/foreign.txt";
 /// The folders with the crates of the product.
-const PRODUCT: [&str; 6] = ["cli", "manager", "mirror", "proto", "scheduler", "service"];
+const PRODUCT: [&str; 7] = [
+    "cli",
+    "manager",
+    "mirror",
+    "proto",
+    "runtimes",
+    "scheduler",
+    "service",
+];
 
 /// Code without comments and tests, which may repeat an outdated message, and with continued strings joined.
 fn shipped_code(file: &str) -> String {

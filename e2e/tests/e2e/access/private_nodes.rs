@@ -133,7 +133,6 @@ fn mirrors_pass_on_a_private_image_and_tell_seeds_and_schedulers_nothing() {
 
         let seed = cluster.seeds[0].metrics().await?;
         ensure!(seed.require("darner_store_blobs")? == 0.0);
-        ensure!(seed.require("darner_private_tickets_total")? == 0.0);
         scene.check_no_secrets_in("", &[TOKEN_PREFIX])
     });
 }
@@ -168,11 +167,8 @@ fn a_registry_with_passwords_and_a_broken_head_sends_an_image_once() {
     scene::run("private_passwords", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
-        // The old setting is accepted, and changes nothing.
         let cluster = start(scene, &upstream, &["mirror"; 3], |_, settings| {
-            settings
-                .of_upstream("seeds_see_passwords", true)
-                .set("log.filter", "trace")
+            settings.set("log.filter", "trace")
         })
         .await?;
         let clients = cluster.clients()?;

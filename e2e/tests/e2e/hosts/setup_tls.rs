@@ -1,4 +1,4 @@
-//! `darner setup --tls`: runtimes use TLS to their local mirror, and reject an impostor on its port.
+//! After `darner setup`, runtimes use TLS to their local mirror, and reject an impostor on its port.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -23,7 +23,6 @@ use tokio::task::JoinSet;
 
 /// A mirror that speaks TLS, and the file of its authority.
 async fn start(scene: &Scene, settings: TestSettings) -> Result<(Darner, PathBuf)> {
-    let settings = settings.set("registry.tls", true);
     let up = Darner::start(scene, "up", "up", &settings).await?;
     Ok((up, scene.path("data-up/registry-tls/authority.pem")))
 }
@@ -93,7 +92,7 @@ impl Impostor {
 fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
     scene::run("setup_tls_containerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let (mut up, authority) = start(scene, up_settings(scene, &upstream)?).await?;
+        let (mut up, _) = start(scene, up_settings(scene, &upstream)?).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let root = host.root();
         // Like a user whose registry is at another address than its name.
@@ -106,7 +105,7 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
         fs::write(host.etc().join("config.toml"), config)?;
         let before = tree::read(&root)?;
         let mut setup = darner::command()?;
-        set_up(&mut setup, "containerd", &up, &authority)?;
+        setup.args(["setup", "containerd", "--mirror", &up.url("registry")?]);
         setup
             .args(["--registry", NAME, "--adopt", "--root"])
             .arg(&root);
@@ -247,7 +246,8 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
 fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
     scene::run("setup_tls_absent", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let up = Darner::start(scene, "up", "up", &up_settings(scene, &upstream)?).await?;
+        let settings = up_settings(scene, &upstream)?.set("registry.tls", false);
+        let up = Darner::start(scene, "up", "up", &settings).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let root = host.root();
         let before = tree::read(&root)?;

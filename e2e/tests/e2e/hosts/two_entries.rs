@@ -235,8 +235,13 @@ fn podman_tries_the_registry_between_the_two_entries() {
                 .envs(variables.clone())
                 .args(["pull", "--quiet", &reference]);
             let printed = process::run(command).await?.stdout;
-            Ok(String::from_utf8(printed)?.trim().to_owned())
+            anyhow::Ok(String::from_utf8(printed)?.trim().to_owned())
         };
+        // The mirror's route stands for the anonymous view of a virtual repository.
+        ensure!(pull().await? == id(&routes.new)?, "the anonymous image");
+        routes
+            .set_up(&root, &["podman", "--same-for-all", HOST])
+            .await?;
         routes.check_outages(pull).await
     });
 }

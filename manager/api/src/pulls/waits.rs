@@ -60,7 +60,7 @@ pub struct WaitSample {
     pub ready_at_ms: u64,
     /// What the pull lacked, or pre-pulling if it lacked nothing else.
     pub lacked: WaitRemedy,
-    /// `None` also for a wait that version 0.5.0 has recorded.
+    /// `None` if it was not recorded.
     pub unpacking: Option<UnpackKind>,
     /// What the mirror has sent for the pull.
     pub bytes: u64,

@@ -98,7 +98,6 @@ impl ProgressReporter {
             gained: self.gained.runs(),
             upstream_bytes: self.upstream_bytes,
             upstream_ranges,
-            rates: Vec::new(),
             queued: wait.is_some(),
             wait,
             is_complaint,

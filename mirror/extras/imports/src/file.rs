@@ -1,6 +1,4 @@
 //! The list of imported images in the data directory, with which a node starts while it is alone.
-//!
-//! Version 0.1.0 ignores the file. Version 0.2.0 ignores its platforms and its unconfirmed entries.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -28,7 +26,6 @@ pub struct ImportsFile(PathBuf);
 struct ImportsJson<Images> {
     format: u32,
     images: Option<Images>,
-    /// Version 0.2.0 ignores these.
     #[serde(skip_serializing_if = "Option::is_none")]
     unconfirmed: Option<Images>,
 }

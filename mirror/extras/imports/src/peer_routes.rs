@@ -9,7 +9,6 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_peers::availability::{parse_size, value};
-use darner_mirror_peers::hold_requests::HoldObserver;
 use darner_mirror_peers::{PieceRefusal, REQUEST_TIMEOUT};
 use darner_mirror_resolve::blocked::Blocklist;
 use darner_mirror_resolve::names::MAX_MANIFEST;
@@ -19,7 +18,6 @@ use darner_proto::imports::holders::{self, CopyAnswer, HolderReport};
 use darner_proto::imports::{ImportExchange, MAX_EXCHANGE};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{PATH_PREFIX, Priority};
-use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
@@ -48,21 +46,6 @@ impl ImportPeerFront {
                 get(manifest).post(claim).put(receive),
             )
             .with_state(Arc::new(self))
-    }
-}
-
-/// A node of version 0.2.0 asks for copies of imported content in this way.
-impl HoldObserver for ImportReplicator {
-    fn held(&self, digest: Digest, size: u64) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.holder()
-                .claim(OfferedBlob {
-                    digest,
-                    size,
-                    upload: None,
-                })
-                .await;
-        })
     }
 }
 

@@ -33,8 +33,6 @@ pub(crate) enum HolderKind {
     Mirror,
     /// Its disk ends with its pod, so it takes a copy only for lack of other nodes, and that copy is not counted.
     EphemeralSeed,
-    /// A node of version 0.2.0, which may evict its copies and sends none.
-    Outdated,
 }
 
 #[derive(Debug, Clone)]
@@ -64,7 +62,7 @@ pub(crate) struct CopyTask {
     pub(crate) digest: Digest,
     pub(crate) size: u64,
     /// `None` for a blob without a counted copy, which is searched for in the caches.
-    pub(crate) to: Option<(Arc<Host>, HolderKind)>,
+    pub(crate) to: Option<Arc<Host>>,
 }
 
 #[derive(Debug, Default)]
@@ -118,10 +116,6 @@ impl SurveyedNode {
         self.kept_bytes = self.kept_bytes.saturating_add(footprint(size));
     }
 
-    fn is_reliable(&self) -> bool {
-        self.is_present() && self.kind != HolderKind::Outdated
-    }
-
     fn zone(&self) -> Option<&String> {
         self.host.labels.get("zone")
     }
@@ -172,11 +166,7 @@ impl ClusterSurvey {
         let mut released_bytes = 0;
         for blob in &blobs {
             // The worst holder knows first that it leaves, and stays the sender while better nodes get their copies.
-            let senders = blob
-                .holders
-                .iter()
-                .filter(|at| self.nodes[**at].is_reliable());
-            let Some(sender) = senders.max_by_key(|at| self.order(**at)) else {
+            let Some(sender) = blob.holders.iter().max_by_key(|at| self.order(**at)) else {
                 plan.tasks.push(self.task(blob, None));
                 continue;
             };
@@ -194,9 +184,7 @@ impl ClusterSurvey {
             if !blob.holders.contains(&ME) {
                 continue;
             }
-            if is_complete
-                && !blob.targets.contains(&ME)
-                && targets().all(SurveyedNode::is_reliable)
+            if is_complete && !blob.targets.contains(&ME) && targets().all(SurveyedNode::is_present)
             {
                 plan.releases.push(blob.content.digest);
                 released_bytes += footprint(blob.content.size);
@@ -225,7 +213,7 @@ impl ClusterSurvey {
             let size = blob.content.size;
             let lacks = |at: usize| !blob.holders.contains(&at);
             let able = (0..self.nodes.len()).filter(|at| {
-                !lacks(*at) || self.nodes[*at].is_reliable() && self.nodes[*at].accepts(size)
+                !lacks(*at) || self.nodes[*at].is_present() && self.nodes[*at].accepts(size)
             });
             match able.min_by_key(|at| (self.nodes[*at].standing, lacks(*at), self.order(*at))) {
                 Some(at) if lacks(at) => {
@@ -354,7 +342,7 @@ impl ClusterSurvey {
         CopyTask {
             digest: blob.content.digest,
             size: blob.content.size,
-            to: to.map(|at| (self.nodes[at].host.clone(), self.nodes[at].kind)),
+            to: to.map(|at| self.nodes[at].host.clone()),
         }
     }
 }

@@ -54,7 +54,7 @@ impl ImportService {
         Some(bytes)
     }
 
-    /// Fails if an import of `images` would take a platform from a tag. Entries of version 0.2.0 name no platforms, so
+    /// Fails if an import of `images` would take a platform from a tag. Stored entries may name no platforms, so
     /// theirs are read from their content.
     pub(crate) async fn check_platforms(&self, images: &[ImportedImage]) -> Result<(), Invalid> {
         let lists = self.known.lists();

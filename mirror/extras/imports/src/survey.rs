@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_swarm::PeerError;
-use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::imports::holders::{BlobKey, HolderQuery, HolderReport, HolderStanding};
 use futures_util::{StreamExt as _, stream};
@@ -34,8 +33,6 @@ const BUSY_TIME: Duration = Duration::from_secs(15);
 /// A node to which all copies have failed for this long gets none for [`FAILING_PAUSE`].
 const FAILING_AFTER: Duration = Duration::from_secs(5);
 const FAILING_PAUSE: Duration = Duration::from_secs(30);
-/// A node of version 0.2.0 reports nothing, so it is asked for each copy again after this time.
-const OUTDATED_RECHECK: Duration = Duration::from_secs(300);
 /// An exchange of long lists goes on in the next survey.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,10 +58,9 @@ struct RememberedNode {
     /// Since when it has let every query time out.
     silent_since: Option<Instant>,
     is_holder: bool,
-    /// Its counted copies, their version, and when they were replaced.
+    /// Its counted copies, and their version.
     keys: Arc<HashSet<BlobKey>>,
     version: Option<u64>,
-    keys_since: Instant,
     /// The summaries of this node's lists and of its own, when they were last shared.
     shared: Option<(u64, u64)>,
     stopped_at: Option<Instant>,
@@ -121,7 +117,6 @@ impl ImportSurveyor {
                     is_holder: false,
                     keys: Arc::default(),
                     version: None,
-                    keys_since: now,
                     shared: None,
                     stopped_at: None,
                     failures: None,
@@ -142,15 +137,9 @@ impl ImportSurveyor {
         me.role == Role::Seed || self.nodes.lock().values().filter(precedes).count() < WATCHERS
     }
 
-    pub(crate) fn copy_succeeded(&self, host: &Host, kind: HolderKind, digest: &Digest) {
+    pub(crate) fn copy_succeeded(&self, host: &Host) {
         self.remember([host.clone()], true);
-        self.update(&host.id, |node| {
-            node.failures = None;
-            if kind == HolderKind::Outdated {
-                node.version = None;
-                Arc::make_mut(&mut node.keys).insert(BlobKey::of(digest));
-            }
-        });
+        self.update(&host.id, |node| node.failures = None);
     }
 
     pub(crate) fn copy_failed(&self, host: &Host) {
@@ -184,11 +173,10 @@ impl ImportSurveyor {
                 silent_since.is_some_and(|since| since.elapsed() < BUSY_TIME);
             self.update(&before.host.id, |node| node.silent_since = silent_since);
             let node = self.update(&before.host.id, |node| match answer {
-                Ok(Some(report)) => {
+                Ok(report) => {
                     survey.progress = survey.progress.wrapping_add(report.received_bytes);
                     Some(node.reported(&report, before.keys, query.with_cache))
                 }
-                Ok(None) => Some(node.outdated()),
                 Err(_) => node.absent(),
             });
             survey.nodes.extend(node.flatten());
@@ -228,22 +216,20 @@ impl ImportSurveyor {
         &self,
         node: &RememberedNode,
         query: &HolderQuery,
-    ) -> Result<Option<HolderReport>, PeerError> {
+    ) -> Result<HolderReport, PeerError> {
         let query = HolderQuery {
             known_version: node.version,
             ..query.clone()
         };
         let peers = &self.spreader.peers;
-        let Some(report) = peers.holder_report(&node.host, &query).await? else {
-            return Ok(None);
-        };
+        let report = peers.holder_report(&node.host, &query).await?;
         let own = self.spreader.known.lists().summary();
         if own == report.lists || node.shared == Some((own, report.lists)) {
-            return Ok(Some(report));
+            return Ok(report);
         }
         let shared = timeout(SHARE_TIMEOUT, self.spreader.share_with(&node.host)).await;
         let report = peers.holder_report(&node.host, &query).await?;
-        if let (Ok(Some(())), Some(report)) = (shared, &report) {
+        if shared == Ok(Some(())) {
             self.update(&node.host.id, |node| {
                 node.shared = Some((own, report.lists))
             });
@@ -278,21 +264,6 @@ impl RememberedNode {
         SurveyedNode {
             room,
             ..surveyed(self.host.clone(), report, keys)
-        }
-    }
-
-    fn outdated(&mut self) -> SurveyedNode {
-        self.seen_at = Instant::now();
-        self.version = None;
-        if self.keys_since.elapsed() > OUTDATED_RECHECK {
-            self.keys = Arc::default();
-            self.keys_since = self.seen_at;
-        }
-        let room = self.usable_room(u64::MAX);
-        SurveyedNode {
-            kind: HolderKind::Outdated,
-            room,
-            ..self.as_last_seen(HolderStanding::Staying)
         }
     }
 

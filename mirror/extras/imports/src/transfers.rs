@@ -7,7 +7,7 @@ use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
-use darner_mirror_download::{Downloads, OpenedContent};
+use darner_mirror_download::Downloads;
 use darner_mirror_limits::bandwidth::{BandwidthLimit, SharedPriority};
 use darner_mirror_store::{OfferedBlob, StoredContent};
 use darner_proto::digest::Digest;
@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::holder::CopyBytes;
-use crate::placement::{CopyTask, HolderKind};
+use crate::placement::CopyTask;
 use crate::survey::ImportSurveyor;
 
 const MAX_RUNNING: usize = 12;
@@ -69,10 +69,7 @@ impl CopyTransfers {
                 let Some(task) = self.queue.lock().pop_front() else {
                     break;
                 };
-                let id = (
-                    task.digest,
-                    task.to.as_ref().map(|(host, _)| host.id.clone()),
-                );
+                let id = (task.digest, task.to.as_ref().map(|host| host.id.clone()));
                 if begun.insert(id.clone()) {
                     running.push(async move { (id, self.carry_out(task, limit).await) });
                 }
@@ -100,7 +97,7 @@ impl CopyTransfers {
             size,
             upload: None,
         };
-        let Some((host, kind)) = to else {
+        let Some(host) = to else {
             return self.rescue(blob).await;
         };
         let parts = self.downloads.parts();
@@ -109,20 +106,15 @@ impl CopyTransfers {
             return parts.store.get(&digest).is_none();
         };
         let answer = match self.surveyor.claim_at(&host, blob).await {
-            Some(CopyAnswer::Wanted) => {
+            CopyAnswer::Wanted => {
                 self.surveyor
                     .send_to(&host, blob, chunks(content, limit.clone()))
                     .await
             }
-            Some(answer) => answer,
-            None => parts
-                .peers
-                .replicate_to(&host, &digest, size, None)
-                .await
-                .map_or(CopyAnswer::Failed, |()| CopyAnswer::Kept),
+            answer => answer,
         };
         match answer {
-            CopyAnswer::Kept => self.surveyor.copy_succeeded(&host, kind, &digest),
+            CopyAnswer::Kept => self.surveyor.copy_succeeded(&host),
             CopyAnswer::Corrupt => parts.store.check(&digest).await,
             CopyAnswer::Arriving => {}
             // The node may know of a removal that this one has missed, and take all other blobs.
@@ -132,7 +124,7 @@ impl CopyTransfers {
                 self.surveyor.copy_failed(&host);
                 self.queue
                     .lock()
-                    .retain(|task| task.to.as_ref().is_none_or(|(to, _)| to.id != host.id));
+                    .retain(|task| task.to.as_ref().is_none_or(|to| to.id != host.id));
             }
         }
         answer == CopyAnswer::Kept
@@ -140,54 +132,31 @@ impl CopyTransfers {
 
     /// Makes a cached copy count, wherever there is one.
     async fn rescue(&self, blob: OfferedBlob) -> bool {
-        let holder = &self.surveyor.holder;
-        let own = holder.claim(blob).await;
-        if own == CopyAnswer::Kept {
+        if self.surveyor.holder.claim(blob).await == CopyAnswer::Kept {
             return true;
         }
-        let mut is_at_outdated_node = false;
         for host in self.downloads.parts().swarm.find(&blob.digest).await {
-            match self.surveyor.claim_at(&host, blob).await {
-                Some(CopyAnswer::Kept) => {
-                    self.surveyor
-                        .copy_succeeded(&host, HolderKind::of(&host), &blob.digest);
-                    return true;
-                }
-                Some(_) => {}
-                None => {
-                    self.surveyor
-                        .copy_succeeded(&host, HolderKind::Outdated, &blob.digest);
-                    is_at_outdated_node = true;
-                }
+            if self.surveyor.claim_at(&host, blob).await == CopyAnswer::Kept {
+                self.surveyor.copy_succeeded(&host);
+                return true;
             }
         }
-        if !is_at_outdated_node || own != CopyAnswer::Wanted {
-            return false;
-        }
-        if let Ok(OpenedContent::Arriving(download)) = self
-            .downloads
-            .find_or_start(&blob.digest, blob.size, Vec::new(), None)
-            .await
-        {
-            // The claim shows the outcome.
-            let _ = download.stored().await;
-        }
-        holder.claim(blob).await == CopyAnswer::Kept
+        false
     }
 }
 
 impl ImportSurveyor {
-    /// Asks any node, also this one, to keep a blob; `None` from a node of version 0.2.0.
-    pub(crate) async fn claim_at(&self, host: &Host, blob: OfferedBlob) -> Option<CopyAnswer> {
+    /// Asks any node, also this one, to keep a blob.
+    pub(crate) async fn claim_at(&self, host: &Host, blob: OfferedBlob) -> CopyAnswer {
         if host.id == self.spreader.swarm.me().id {
-            return Some(self.holder.claim(blob).await);
+            return self.holder.claim(blob).await;
         }
         let answer = self
             .spreader
             .peers
             .claim_copy(host, &blob.digest, blob.size, blob.upload)
             .await;
-        answer.unwrap_or(Some(CopyAnswer::Failed))
+        answer.unwrap_or(CopyAnswer::Failed)
     }
 
     pub(crate) async fn send_to(

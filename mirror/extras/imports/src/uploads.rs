@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::ImportReplicator;
 use crate::holder::CopyBytes;
-use crate::placement::{HolderKind, SurveyedNode, copied_contents};
+use crate::placement::{SurveyedNode, copied_contents};
 use crate::survey::{ImportSurveyor, SurveyScope};
 
 const MAX_CONCURRENT_CLAIMS: usize = 16;
@@ -116,8 +116,8 @@ impl ImportUploads {
                 break Err(UploadError::NoRoom(size));
             };
             match self.surveyor.claim_at(&host, blob).await {
-                Some(CopyAnswer::Kept) => break Ok(()),
-                Some(CopyAnswer::Wanted) => {
+                CopyAnswer::Kept => break Ok(()),
+                CopyAnswer::Wanted => {
                     return match self.surveyor.send_to(&host, blob, bytes).await {
                         CopyAnswer::Kept => Ok(()),
                         CopyAnswer::Corrupt => Err(UploadError::Corrupt),
@@ -146,14 +146,14 @@ impl ImportUploads {
     async fn survey(&self, query: &HolderQuery) -> Vec<SurveyedNode> {
         self.surveyor.discover().await;
         let mut nodes = self.surveyor.survey(SurveyScope::Wide, query).await.nodes;
-        nodes.retain(|node| node.is_present() && node.kind != HolderKind::Outdated);
+        nodes.retain(SurveyedNode::is_present);
         nodes
     }
 
     async fn unless_held(&self, nodes: &[SurveyedNode], blob: OfferedBlob) -> Option<OfferedBlob> {
         for node in nodes {
             if node.keys.contains(&BlobKey::of(&blob.digest))
-                && self.surveyor.claim_at(&node.host, blob).await == Some(CopyAnswer::Kept)
+                && self.surveyor.claim_at(&node.host, blob).await == CopyAnswer::Kept
             {
                 return None;
             }

@@ -6,7 +6,6 @@
 mod connections;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,7 +43,6 @@ pub struct RelayClient(Arc<RelayClientInner>);
 struct RelayClientInner {
     connections: RelayConnections,
     is_bypassed: watch::Sender<bool>,
-    is_legacy: AtomicBool,
     wants_ping: Notify,
     /// The last failure, unless the relay has answered since.
     failure: Mutex<Option<String>>,
@@ -103,7 +101,6 @@ impl RelayClient {
         let client = Self(Arc::new(RelayClientInner {
             connections: RelayConnections::new(address, keys),
             is_bypassed: watch::Sender::new(false),
-            is_legacy: AtomicBool::new(false),
             wants_ping: Notify::new(),
             failure: Mutex::default(),
             refusal: Mutex::default(),
@@ -142,11 +139,6 @@ impl RelayClient {
         *self.0.is_bypassed.borrow()
     }
 
-    /// Whether the relay is of version 0.2.0, which lacks [`crate::request::RelayRequestKind::Segments`].
-    pub(crate) fn is_legacy(&self) -> bool {
-        self.0.is_legacy.load(Ordering::Relaxed)
-    }
-
     /// Returns whether the relay was in use until now.
     pub(crate) fn bypass(&self) -> bool {
         let was_in_use = !self.0.is_bypassed.send_replace(true);
@@ -176,12 +168,7 @@ impl RelayClient {
     /// Pings the relay.
     pub async fn check(&self) -> Result<(), String> {
         let response = self.0.connections.post(PING_PATH, &|_| Vec::new()).await;
-        let status = response
-            .map_err(|error| self.record_failure(&error))?
-            .status();
-        self.0
-            .is_legacy
-            .store(status == StatusCode::NOT_FOUND, Ordering::Relaxed);
+        response.map_err(|error| self.record_failure(&error))?;
         self.0.is_bypassed.send_replace(false);
         *self.0.failure.lock() = None;
         Ok(())
@@ -223,12 +210,7 @@ impl RelayClient {
             StatusCode::OK => {}
             // The link was cut within the request.
             StatusCode::REQUEST_TIMEOUT => return Err(RelayError::Silent),
-            status => {
-                self.0
-                    .is_legacy
-                    .fetch_or(status == StatusCode::BAD_REQUEST, Ordering::Relaxed);
-                return Err(RelayError::Refused(status));
-            }
+            status => return Err(RelayError::Refused(status)),
         }
         let received = self.0.received.clone();
         Ok(RelayResponse { response, received })

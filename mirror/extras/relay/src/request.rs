@@ -9,12 +9,10 @@ use darner_proto::name::Repository;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const PATH: &str = "/relay/v1";
-/// A relay of version 0.2.0 answers 404 here, and 400 to [`RelayRequestKind::Segments`].
 pub(crate) const PING_PATH: &str = "/relay/v2";
 /// The response header of a patch: a JSON list of the positions in the request of the layers that make up its base.
 pub(crate) const BASES: &str = "darner-bases";
 pub(crate) const MAX_MESSAGE: usize = 32 << 10;
-pub(crate) const MAX_OFFERED_BASES: usize = 3;
 /// The relay answers within this time, whatever its registry does.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
@@ -39,24 +37,11 @@ pub(crate) enum RelayRequestKind {
         format: u8,
         range: Range<u64>,
     },
-    /// From version 0.2.0: a [`PatchOffer`] for one of the bases, the likeliest first. The relay makes the patch if it lacks it.
-    Offer {
-        bases: Vec<Digest>,
-        format: u8,
-        wait_ms: u64,
-    },
-    /// From version 0.2.0: the segments of an offered patch that rebuild these bytes.
-    Patch { base: Digest, range: Range<u64> },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PatchOffer {
-    /// With the size of the whole patch.
-    Ready {
-        base: Digest,
-        size: u64,
-    },
     Later,
     Never,
 }
@@ -66,11 +51,9 @@ impl RelayRequest {
         let request: Self = serde_json::from_slice(json).ok()?;
         let is_valid = match &request.kind {
             RelayRequestKind::Blob { range } => range.start <= range.end,
-            RelayRequestKind::Offer { bases, .. } => bases.len() <= MAX_OFFERED_BASES,
             RelayRequestKind::Segments { bases, range, .. } => {
                 bases.len() <= MAX_BASES && range.start < range.end
             }
-            RelayRequestKind::Patch { range, .. } => range.start < range.end,
         };
         (is_valid && request.proofs.len() <= 1 + MAX_BASES).then_some(request)
     }
@@ -85,13 +68,10 @@ impl RelayRequest {
 mod tests {
     use super::*;
 
-    /// The first three are as version 0.2.0 sends them.
-    fn requests() -> [String; 4] {
+    fn requests() -> [String; 2] {
         let digest = Digest::sha256(b"");
         [
             r#"{"blob":{"range":{"start":1,"end":2}}}"#.to_owned(),
-            format!(r#"{{"offer":{{"bases":["{digest}"],"format":1,"wait_ms":5}}}}"#),
-            format!(r#"{{"patch":{{"base":"{digest}","range":{{"start":1,"end":2}}}}}}"#),
             format!(r#"{{"segments":{{"bases":["{digest}"],"format":1,"range":{{"start":1,"end":2}}}}}}"#),
         ]
         .map(|kind| format!(r#"{{"repository":"r.example/team/app","digest":"{digest}","proofs":["x"],"kind":{kind}}}"#))

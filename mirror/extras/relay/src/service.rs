@@ -14,7 +14,7 @@ use darner_proto::id::HostId;
 use darner_service::identity::TlsSessionId;
 use futures_util::future::{join_all, pending};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use tokio::time::{Duration, Instant, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::ledger::SiteLedger;
 use crate::patches::{PatchFile, PatchKey, Patches, may_patch};
@@ -82,7 +82,8 @@ impl RelayService {
             session,
             deadline: Instant::now() + ANSWER_WITHIN,
         };
-        self.answer_call(&call).await.unwrap_or_else(|refusal| {
+        let answer = self.answer_call(&call).await;
+        answer.map(Some).unwrap_or_else(|refusal| {
             let why = format!("{}: {refusal}", request.repository.registry);
             tracing::warn!(%site, source = %request.repository, task = %request.digest, why, "refusing a site a blob");
             self.sites.refused(site, why);
@@ -90,12 +91,12 @@ impl RelayService {
         })
     }
 
-    async fn answer_call(&self, call: &SiteCall<'_>) -> Result<Option<RelayAnswer>, SiteRefusal> {
+    async fn answer_call(&self, call: &SiteCall<'_>) -> Result<RelayAnswer, SiteRefusal> {
         let admitted = timeout_at(call.deadline, self.admit(call, &call.request.digest)).await;
         let target = &admitted.map_err(|_| SiteRefusal::Unavailable)??;
-        let answer = match &call.request.kind {
+        Ok(match &call.request.kind {
             RelayRequestKind::Blob { range } => self.blob(call, target, range.clone()).await?,
-            RelayRequestKind::Segments { format, .. } | RelayRequestKind::Offer { format, .. }
+            RelayRequestKind::Segments { format, .. }
                 if *format != darner_patch::FORMAT || !may_patch(target.size) =>
             {
                 RelayAnswer::Offer(PatchOffer::Never)
@@ -105,20 +106,7 @@ impl RelayService {
                     timeout_at(call.deadline, self.segments(call, target, bases, range)).await;
                 segments.unwrap_or(RelayAnswer::Offer(PatchOffer::Later))
             }
-            RelayRequestKind::Offer { bases, wait_ms, .. } => {
-                let until =
-                    call.deadline - ANSWER_WITHIN.saturating_sub(Duration::from_millis(*wait_ms));
-                let offer = timeout_at(until, self.offer(call, target, bases)).await;
-                RelayAnswer::Offer(offer.unwrap_or(PatchOffer::Later))
-            }
-            RelayRequestKind::Patch { base, range } => {
-                let base = timeout_at(call.deadline, self.admit_base(call, &[*base])).await;
-                let patch = self.complete(call, target, &base.unwrap_or_default());
-                return Ok(patch
-                    .map(|it| RelayAnswer::Patch(vec![0], self.body_of(call, target, it, range))));
-            }
-        };
-        Ok(Some(answer))
+        })
     }
 
     async fn blob(
@@ -164,44 +152,6 @@ impl RelayService {
             .iter()
             .filter_map(|layer| named.iter().position(|it| it == layer));
         RelayAnswer::Patch(used.collect(), self.body_of(call, target, patch, range))
-    }
-
-    /// For a site of version 0.2.0, which takes only a complete patch against one layer.
-    async fn offer(
-        &self,
-        call: &SiteCall<'_>,
-        target: &Descriptor,
-        named: &[Digest],
-    ) -> PatchOffer {
-        let mut layers = self.admit_base(call, named).await;
-        layers.sort_by_cached_key(|it| {
-            self.complete(call, target, std::slice::from_ref(it))
-                .is_none()
-        });
-        for base in layers.chunks(1) {
-            self.patch(call, target, base)
-                .await
-                .segment_at(target.size - 1)
-                .await;
-            if let Some(patch) = self.complete(call, target, base) {
-                return PatchOffer::Ready {
-                    base: base[0].digest(),
-                    size: patch.size(),
-                };
-            }
-        }
-        PatchOffer::Never
-    }
-
-    /// The patch, if it is complete and saves a tenth.
-    fn complete(
-        &self,
-        call: &SiteCall<'_>,
-        target: &Descriptor,
-        base: &[AdmittedLayer],
-    ) -> Option<Arc<PatchFile>> {
-        let patch = self.patches.get(&key_of(call, target, base))?;
-        (patch.covers(target.size - 1) && patch.size() < target.size / 10 * 9).then_some(patch)
     }
 
     /// Never returns if the relay is too busy to begin the patch, so that the site asks again after its wait.

@@ -96,7 +96,6 @@ impl ResolverTestNode {
             ..ClusterView::default()
         }));
         let inventory = InventoryCallbacks {
-            sending: Arc::new(|| (0, 0)),
             keys: Arc::new(Vec::new),
             holds: Arc::new(|_| false),
         };

@@ -2,7 +2,7 @@
 //!
 //! Availability streams and lists of awaited pieces share one HTTP/2 connection to each node. With HTTP/1.1 each needs a
 //! connection of its own, and cancelling a stream closes it: an image of 60 small layers would cost each node 200 TLS handshakes.
-//! HTTP/1.1 remains for other requests, for nodes of earlier versions and for clusters in plain text.
+//! HTTP/1.1 remains for other requests and for clusters in plain text.
 
 use std::error::Error as _;
 use std::sync::Arc;

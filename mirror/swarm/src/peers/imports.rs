@@ -43,31 +43,28 @@ impl Peers {
         host: &Host,
         message: &ImportExchange,
     ) -> Result<ImportExchange, PeerError> {
-        let answer = self
-            .post(host, "/imports/unconfirmed".to_owned(), message.to_json())
-            .await?;
-        answer.ok_or(PeerError::NotHeld)
+        self.post(host, "/imports/unconfirmed".to_owned(), message.to_json())
+            .await
     }
 
-    /// `None` from a node of version 0.2.0.
     pub async fn holder_report(
         &self,
         host: &Host,
         query: &HolderQuery,
-    ) -> Result<Option<HolderReport>, PeerError> {
+    ) -> Result<HolderReport, PeerError> {
         // Only maps with keys that are no strings can fail.
         let json = serde_json::to_vec(query).unwrap_or_default();
         self.post(host, "/imports/report".to_owned(), json).await
     }
 
-    /// Asks a node to keep a blob; `None` from a node of version 0.2.0.
+    /// Asks a node to keep a blob.
     pub async fn claim_copy(
         &self,
         host: &Host,
         digest: &Digest,
         size: u64,
         upload: Option<UploadId>,
-    ) -> Result<Option<CopyAnswer>, PeerError> {
+    ) -> Result<CopyAnswer, PeerError> {
         self.post(host, copy_path(digest, size, upload), Vec::new())
             .await
     }
@@ -110,19 +107,15 @@ impl Peers {
         }
     }
 
-    /// Version 0.2.0 knows only `GET` below `/imports`, and gives `None`.
     async fn post<T: DeserializeOwned>(
         &self,
         host: &Host,
         path: String,
         json: Vec<u8>,
-    ) -> Result<Option<T>, PeerError> {
+    ) -> Result<T, PeerError> {
         let mut request = PeerRequest::new(Method::POST, path);
         request.body = json.into();
-        match self.read(host, request).await {
-            Err(PeerError::Status(405)) => Ok(None),
-            answer => Ok(Some(holders::parse(&answer?)?)),
-        }
+        Ok(holders::parse(&self.read(host, request).await?)?)
     }
 
     /// A manifest of an imported image, checked against its digest.

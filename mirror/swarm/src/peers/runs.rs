@@ -78,7 +78,7 @@ impl Peers {
 }
 
 impl Peers {
-    /// Asks a peer to fetch these pieces first. Best effort: the caller repeats it, and earlier versions refuse it.
+    /// Asks a peer to fetch these pieces first. Best effort: the caller repeats it.
     pub async fn tell_awaited(&self, host: &Host, task: &TaskId, pieces: &AwaitedPieces) {
         let (all, urgent) = (piece_list(&pieces.all), piece_list(&pieces.urgent));
         let path = format!("/tasks/{task}/awaited?want={all}&urgent={urgent}");

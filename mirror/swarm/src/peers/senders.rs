@@ -1,4 +1,4 @@
-//! Asks other nodes what registries have sent them. Nodes up to version 0.3.0 answer these requests with 404.
+//! Asks other nodes what registries have sent them.
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -8,7 +8,7 @@ use http::{HeaderValue, Method};
 
 use super::{PeerError, PeerRequest, Peers, read_bounded};
 
-/// Lists the registries that have sent the pieces or the manifest of a response. Versions up to 0.3.0 omit this header.
+/// Lists the registries that have sent the pieces or the manifest of a response.
 pub const SENDERS: &str = "darner-senders";
 
 impl Peers {

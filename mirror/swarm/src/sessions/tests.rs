@@ -180,7 +180,6 @@ fn a_reconnect_tells_everything_gained_and_the_lease() {
         gained: vec![0..2],
         upstream_bytes: 9,
         upstream_ranges: None,
-        rates: Vec::new(),
         queued: false,
         wait: None,
         is_complaint: false,

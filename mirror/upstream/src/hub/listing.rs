@@ -4,8 +4,7 @@
 //! hash. Volatile fields such as download counts are left out, so that every node generates the same manifest.
 //!
 //! A list that is too long for that is an index of *parts*, each with the entries of a range of paths. Parts have no
-//! layers: the links of one dataset would evict the store's records of images. Earlier versions cannot parse such an
-//! index, and pass the requests on to the hub.
+//! layers: the links of one dataset would evict the store's records of images.
 
 use std::collections::{HashMap, HashSet};
 

@@ -132,7 +132,7 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
 }
 
 #[test]
-fn only_a_node_that_shares_its_window_learns_of_holders_that_spare_it_a_copy() {
+fn a_node_with_a_window_learns_of_holders_that_spare_it_a_copy() {
     let mut cluster = Cluster::of(&[], &["m-1", "m-2", "m-3"]);
     cluster.list("m-1", &[task()]);
     cluster.join("m-2", join(4, &[]));
@@ -140,7 +140,6 @@ fn only_a_node_that_shares_its_window_learns_of_holders_that_spare_it_a_copy() {
         ask_for(&mut cluster, "m-3", task(), WantedNodes::KnownHolders),
         ["m-1"]
     );
-    assert!(ask_for(&mut cluster, "m-3", task(), WantedNodes::SpareHolders).is_empty());
 }
 
 fn ask_for(cluster: &mut Cluster, node: &str, key: Digest, wanted: WantedNodes) -> Vec<String> {

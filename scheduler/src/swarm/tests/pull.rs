@@ -89,7 +89,6 @@ impl Nodes {
                 gained: gain.runs(),
                 upstream_bytes: 0,
                 upstream_ranges: self.leases.contains_key(name).then_some(true),
-                rates: Vec::new(),
                 queued: false,
                 wait: None,
                 is_complaint: false,

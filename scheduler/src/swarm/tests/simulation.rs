@@ -257,7 +257,6 @@ impl World {
             gained: vec![range],
             upstream_bytes: self.draw(2),
             upstream_ranges: ranged,
-            rates: Vec::new(),
             queued: false,
             wait: None,
             is_complaint: false,

@@ -14,7 +14,6 @@ fn report(bytes: u64, wait: Option<WaitCause>, is_complaint: bool) -> Progress {
         gained: Vec::new(),
         upstream_bytes: bytes,
         upstream_ranges: None,
-        rates: Vec::new(),
         queued: wait.is_some(),
         wait,
         is_complaint,

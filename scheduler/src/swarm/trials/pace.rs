@@ -19,7 +19,7 @@ pub(in crate::swarm) struct ReaderPace {
     byte_at: Duration,
     /// The time and the bytes at the start of the last period and of this one. The first begins with the first bytes.
     periods: [(Duration, u64); 2],
-    /// What it waits for. `None` for a node of an earlier version.
+    /// What it waits for. `None` if it has not said.
     wait: Option<WaitCause>,
     /// The first and the last report of a period in which its own disk, processors or children held it up.
     held_up: Option<(Duration, Duration)>,

@@ -100,7 +100,7 @@ impl ModelCluster {
         );
         let mut has_acted = false;
         for (at, plan) in plans {
-            for (digest, (host, _)) in plan
+            for (digest, host) in plan
                 .tasks
                 .into_iter()
                 .filter_map(|it| Some((it.digest, it.to?)))

@@ -83,11 +83,6 @@ impl PatchFile {
         self.file.get().map_or(&[], |it| &it.1)
     }
 
-    /// Whether a segment for this byte of the target is made.
-    pub(crate) fn covers(&self, offset: u64) -> bool {
-        self.progress.borrow().segment_at(offset).is_some()
-    }
-
     /// Waits for the segment that has this byte of the target; `None` if the patch ends before it.
     pub(crate) async fn segment_at(&self, offset: u64) -> Option<(Range<u64>, u64)> {
         let mut progress = self.progress.subscribe();

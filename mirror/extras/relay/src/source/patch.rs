@@ -7,13 +7,12 @@ use bytes::{Bytes, BytesMut};
 use darner_mirror_download::source::ReadRoute;
 use darner_patch::SegmentHeader;
 use futures_util::{StreamExt as _, stream};
-use http::StatusCode;
 use tokio::time::{Instant, sleep_until};
 
 use super::{RETRY_AFTER, RelayedBytes, RelayedRead};
 use crate::bases::{BaseLayer, BaseSearch};
 use crate::client::{RelayError, RelayResponse};
-use crate::request::{ANSWER_WITHIN, MAX_OFFERED_BASES, PatchOffer, RelayRequestKind};
+use crate::request::{PatchOffer, RelayRequestKind};
 
 enum PatchAnswer {
     /// With the layers that they refer to.
@@ -90,57 +89,22 @@ impl RelayedRead {
         if base.is_empty() {
             return Ok(PatchAnswer::Never);
         }
-        if self.relay().is_legacy() {
-            return self.request_legacy_patch(base, range).await;
-        }
         let kind = RelayRequestKind::Segments {
             bases: base.iter().map(|it| it.digest).collect(),
             format: darner_patch::FORMAT,
             range,
         };
-        let response = match self.send(kind, base).await {
-            // The relay has turned out to be of version 0.2.0.
-            Err(RelayError::Refused(StatusCode::BAD_REQUEST)) => return Ok(PatchAnswer::Later),
-            sent => sent?,
-        };
+        let response = self.send(kind, base).await?;
         let Some(used) = response.bases().filter(|it| it.len() <= base.len()) else {
             return Ok(match response.offer().await? {
                 PatchOffer::Later => PatchAnswer::Later,
-                PatchOffer::Ready { .. } | PatchOffer::Never => PatchAnswer::Never,
+                PatchOffer::Never => PatchAnswer::Never,
             });
         };
         let used: Option<_> = used.into_iter().map(|at| base.get(at).cloned()).collect();
         Ok(used.map_or(PatchAnswer::Never, |used| {
             PatchAnswer::Segments(Box::new(response), used)
         }))
-    }
-
-    /// A relay of version 0.2.0 patches against one layer, and sends a patch only when it is complete.
-    async fn request_legacy_patch(
-        &self,
-        base: &[BaseLayer],
-        range: Range<u64>,
-    ) -> Result<PatchAnswer, RelayError> {
-        let layers = &base[..base.len().min(MAX_OFFERED_BASES)];
-        let kind = RelayRequestKind::Offer {
-            bases: layers.iter().map(|it| it.digest).collect(),
-            format: darner_patch::FORMAT,
-            wait_ms: ANSWER_WITHIN.as_millis() as u64,
-        };
-        let base = match self.send(kind, layers).await?.offer().await? {
-            PatchOffer::Ready { base, .. } => base,
-            PatchOffer::Later => return Ok(PatchAnswer::Later),
-            PatchOffer::Never => return Ok(PatchAnswer::Never),
-        };
-        let used = Vec::from_iter(layers.iter().find(|it| it.digest == base).cloned());
-        match self
-            .send(RelayRequestKind::Patch { base, range }, &used)
-            .await
-        {
-            // A relay that has restarted makes it again.
-            Err(RelayError::Refused(_)) => Ok(PatchAnswer::Later),
-            sent => Ok(PatchAnswer::Segments(Box::new(sent?), used)),
-        }
     }
 
     /// Returns those of `bytes` that lie within `range`, at whose start they begin.

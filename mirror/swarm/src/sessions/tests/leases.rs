@@ -46,7 +46,6 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         gained: vec![0..1],
         upstream_bytes: 0,
         upstream_ranges: None,
-        rates: Vec::new(),
         queued: false,
         wait: None,
         is_complaint: false,

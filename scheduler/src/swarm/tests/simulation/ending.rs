@@ -111,7 +111,6 @@ impl World {
             gained: gained.runs(),
             upstream_bytes: 0,
             upstream_ranges: None,
-            rates: Vec::new(),
             queued: false,
             wait: None,
             is_complaint: false,

@@ -6,7 +6,7 @@ use super::*;
 const CONFIG: &str = "/etc/containerd/config.toml";
 const UNIT: &str = "/usr/lib/systemd/system/darner@.service";
 const DROP_IN: &str = "/etc/systemd/system/darner@mirror.service.d/50-runtime-content.conf";
-const EXAMPLE: &str = include_str!("../../../package/examples/mirror.toml");
+const EXAMPLE: &str = include_str!("../../../../cli/package/examples/mirror.toml");
 
 fn host(settings: &str, root: &str) -> Sandbox {
     Sandbox::new(&[

@@ -81,6 +81,42 @@ async fn containerd_is_pointed_at_the_mirror_and_a_second_run_changes_nothing() 
     assert_eq!(node.snapshot(), before);
 }
 
+#[tokio::test]
+async fn a_file_with_tls_is_never_without_its_authority() {
+    const PEM: &str = include_str!("../../../../cli/tests/cli/doctor/nobody.pem");
+    let node = node("", &[("/run/darner-ca/authority.pem", PEM)]);
+    let before = node.snapshot();
+    let with_ca = |path| HostsFile {
+        ca: Some(node.path(path)),
+        ..command(&node, MIRROR, false)
+    };
+    assert!(
+        with_ca("/run/darner-ca/missing.pem")
+            .run(no_upstreams)
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        node.snapshot(),
+        before,
+        "plain HTTP until the mirror has a CA"
+    );
+
+    let command = with_ca("/run/darner-ca/authority.pem");
+    command.run(no_upstreams).await.unwrap();
+    let text = node.read(EVERY);
+    assert!(
+        !text.contains("http://") && text.matches("ca = \"../darner-ca.crt\"").count() == 2,
+        "{text}"
+    );
+    let copy = format!("{CERTS}/darner-ca.crt");
+    fs::remove_file(node.path(&copy)).unwrap();
+    command.run(no_upstreams).await.unwrap();
+    assert!(node.read(&copy).contains(PEM.trim()));
+    command.revert().unwrap();
+    assert_eq!(node.snapshot(), before);
+}
+
 /// As the chart runs the command by default.
 fn default_command(node: &Sandbox) -> HostsFile {
     let mut command = command(node, MIRROR, false);

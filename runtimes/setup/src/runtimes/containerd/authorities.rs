@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    const PEM: &str = include_str!("../../../../tests/cli/doctor/nobody.pem");
+    const PEM: &str = include_str!("../../../../../cli/tests/cli/doctor/nobody.pem");
 
     #[test]
     fn an_authority_counts_only_where_containerd_would_use_it() {

@@ -48,7 +48,7 @@ impl ContainerdPullSettings {
             .as_ref()
             .filter(|it| named.is_some() || running.has(it));
         let lowest = files.as_ref().map_or(UNKNOWN_DOWNLOAD_SLOTS, lowest_slots);
-        // Older releases limit each pull by itself. One slot still shows that the operator wants no parallel downloads.
+        // containerd before 2.1 limits each pull by itself. One slot still shows that the operator wants no parallel downloads.
         let is_old = ProgramVersion::find(running.version).is_some_and(|it| !it.is_at_least(2, 1));
         Self {
             download_slots: match confirmed {

@@ -108,7 +108,6 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
         };
         let images = database.bucket(&namespace, "images")?;
         let images = images.map_or(Ok(Vec::new()), |it| names(&database, &it))?;
-        // Earlier versions skip these lines.
         lines.extend(
             images
                 .iter()

@@ -1,7 +1,7 @@
 //! `darner unpacker`: has the host's container runtime pull the images that its mirror names.
 //!
 //! A runtime's socket is as good as root, so the mirror never gets it. This process listens on no network, and a request
-//! is only the name of an image ([`darner_service::unpacker`]).
+//! is only the name of an image ([`darner_service::pre_pull_unpacker`]).
 //!
 //! It pulls one image at a time, and gives each an hour. Such pulls can fill the disk, and replace a local tag. A rootless
 //! runtime needs an unpacker that runs as its user, with a `--socket` that the mirror has as `[runtimes] unpacker`. A
@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use darner_proto::oci::ImageName;
 use darner_proto::pattern::is_like;
-use darner_service::unpacker::{SOCKET, UnpackerConnection};
+use darner_service::pre_pull_unpacker::{SOCKET, UnpackerConnection};
 use tokio::net::UnixListener;
 
 use crate::run::say;

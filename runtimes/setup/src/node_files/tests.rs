@@ -10,7 +10,7 @@ use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::{CONFIG, config_path, remote_snapshotters};
 use crate::tests::Sandbox;
 
-const PEM: &str = include_str!("../../../tests/cli/doctor/nobody.pem");
+const PEM: &str = include_str!("../../../../cli/tests/cli/doctor/nobody.pem");
 const REGISTRY: &str = "plugins.'io.containerd.cri.v1.images'.registry";
 
 fn config(directories: &str) -> String {

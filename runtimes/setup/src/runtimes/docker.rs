@@ -173,7 +173,7 @@ pub(super) fn targets(
         targets.files.push(TargetFile {
             path: PathBuf::from(FILE),
             edit: Edit::DaemonJson {
-                // Earlier versions do not start if a mirror's URL has a path.
+                // Docker before 25 does not start if a mirror's URL has a path.
                 lists_twice: version.is_some_and(|version| version.is_at_least(25, 0)),
             },
         });
