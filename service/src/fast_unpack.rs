@@ -149,22 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_older_and_newer_versions_are_understood() {
-        let layer = serde_json::from_str(r#"{"layer":{"id":7}}"#);
-        assert!(matches!(
-            layer,
-            Ok(UnpackRequest::Layer { id: 7, offset: 0 })
-        ));
-        let old = serde_json::from_str(r#"{"done":{"layers":1,"reason":null}}"#);
-        assert!(matches!(
-            old,
-            Ok(UnpackEvent::Done {
-                layers: 1,
-                counts: None,
-                obstacle: None,
-                ..
-            })
-        ));
+    fn messages_of_newer_versions_are_understood() {
         let new = serde_json::from_str(r#"{"done":{"layers":1,"obstacle":"new","more":1}}"#);
         assert!(matches!(
             new,

@@ -328,7 +328,7 @@ fn the_doctor_checks_how_runtimes_authenticate_the_mirror() {
     host.darner(&mirror).assert().success();
     let (_, findings) = host.doctor();
     let plain = find(&findings, "tls", "");
-    assert_eq!(plain["level"], "note");
+    assert_eq!(plain["level"], "warning");
     assert!(plain["found"].as_str().unwrap().contains("plain HTTP"));
     let certificate = expired_certificate();
     let ca = host.path().join("ca.pem");

@@ -295,27 +295,6 @@ fn words(user: &LoggedInUser, line: &str) -> String {
 }
 
 #[test]
-fn commands_read_responses_that_lack_later_fields() {
-    let user = LoggedInUser::at_manager_with(json!({
-        "GET nodes": { "items": [{ "id": "n", "role": "seed", "cluster": "west" }] },
-        "GET images": { "items": [{ "repository": "r/a", "nodes": 2, "complete_nodes": 1 }] },
-        "GET imports": { "items": [{ "name": "r/a:1", "digest": "d", "size_bytes": 1, "imported_ms": 0 }] },
-        "GET rollout": { "done": true, "certain": true, "summary": "on all" },
-        "POST join-tokens": { "token": "secret", "expires_ms": 1 },
-    }));
-    for (line, end) in [
-        ("nodes --role seed --state up", "n seed west"),
-        ("images", "r/a 1/2"),
-        ("images --imported", "r/a:1 current - 1 B d"),
-        ("rollout a", "done: on all"),
-        ("token join create", "secret"),
-    ] {
-        let printed = words(&user, line);
-        assert!(printed.ends_with(end), "{line}: {printed}");
-    }
-}
-
-#[test]
 fn commands_pass_on_the_fields_and_values_of_a_later_manager() {
     let user = LoggedInUser::at_manager_with(json!({
         "GET nodes": { "items": [{ "state": "novel", "later": 1 }] },

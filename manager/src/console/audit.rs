@@ -33,30 +33,31 @@ pub(super) async fn show(
     visit: PageVisit,
     listing: Result<ListQuery<AuditQuery>, Problem>,
 ) -> Response {
-    let listing = match listing {
-        Ok(listing) => listing,
-        Err(problem) => return visit.problem(&problem),
-    };
-    let frame = || ConsolePage {
+    match listing {
+        Ok(listing) => visit.list(&api, listing, false, page).await,
+        Err(problem) => visit.problem(&problem),
+    }
+}
+
+async fn page(
+    api: Api,
+    visit: PageVisit,
+    listing: ListQuery<AuditQuery>,
+) -> Result<ConsolePage, Problem> {
+    let lines = operations::log::list(&api, visit.authorized()?, listing.query.clone()).await?;
+    let mut details = Vec::new();
+    for line in &lines.items {
+        details.push(difference::describe(
+            line,
+            previous_state(&api, line).await?.as_deref(),
+        ));
+    }
+    Ok(ConsolePage {
         title: "Audit log".to_owned(),
         filters: listing.filters(FILTERS),
+        main: main(&lines, &details, &listing.path()),
         ..ConsolePage::default()
-    };
-    let listed = async {
-        let lines = operations::log::list(&api, visit.authorized()?, listing.query.clone()).await?;
-        let mut details = Vec::new();
-        for line in &lines.items {
-            details.push(difference::describe(
-                line,
-                previous_state(&api, line).await?.as_deref(),
-            ));
-        }
-        Ok(main(&lines, &details, &listing.path()))
-    };
-    match listed.await {
-        Ok(main) => visit.page(&ConsolePage { main, ..frame() }),
-        Err(problem) => visit.rejected(&problem, frame()),
-    }
+    })
 }
 
 fn main(lines: &List<AuditLine>, details: &[Vec<String>], path: &str) -> Markup {

@@ -153,20 +153,29 @@ impl PageVisit {
         self,
         api: &Api,
         listing: Result<ListQuery<Q>, Problem>,
-        mut render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
+        render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
     ) -> Response
     where
         Q: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
-        let listing = match listing {
-            Ok(listing) if self.is_stream => return self.live(api, listing, render).await,
-            Ok(listing) => listing,
-            Err(problem) => return self.problem(&problem),
-        };
+        match listing {
+            Ok(listing) if self.is_stream => self.live(api, listing, render).await,
+            Ok(listing) => self.list(api, listing, true, render).await,
+            Err(problem) => self.problem(&problem),
+        }
+    }
+
+    /// Serves a list as a document. A wrong filter comes back in its form.
+    pub(super) async fn list<Q: Clone, F: Future<Output = Result<ConsolePage, Problem>>>(
+        self,
+        api: &Api,
+        listing: ListQuery<Q>,
+        is_live: bool,
+        mut render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F,
+    ) -> Response {
         match render(api.clone(), self.clone(), listing.clone()).await {
-            Ok(page) => document(Some(&self), &page, true, StatusCode::OK),
-            // The page without filters has their form, with what was typed.
+            Ok(page) => document(Some(&self), &page, is_live, StatusCode::OK),
             Err(problem) if problem.status() == StatusCode::BAD_REQUEST => {
                 let page = render(api.clone(), self.clone(), listing.without_filters())
                     .await

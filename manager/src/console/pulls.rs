@@ -56,9 +56,7 @@ pub(super) async fn list(
 ) -> Response {
     match listing {
         // A search may read all records, which is too much to repeat twice a second.
-        Ok(listing) if listing.is_filtered() => {
-            visit.result(list_page(api, visit.clone(), listing).await)
-        }
+        Ok(listing) if listing.is_filtered() => visit.list(&api, listing, false, list_page).await,
         listing => visit.search(&api, listing, list_page).await,
     }
 }

@@ -81,7 +81,7 @@ fn token_table(
     let rows = tokens.items.iter().map(|token| {
         let revoke = format!("/tokens/{}/revoke", token.id);
         [
-            html! { (token.label) " " code { (token.id) } },
+            html! { span { (token.label) } " " code { (token.id) } },
             html! { (token.user) },
             html! { (token.role.as_str()) },
             text::time(token.created_ms.unsigned_abs()),

@@ -88,7 +88,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let host = HostRoot::new(directory.path().to_owned());
         let absent = read(None, &host).unwrap_err();
-        assert!(absent.to_string().contains("tls = true"), "{absent}");
+        assert!(absent.to_string().contains("tls = false"), "{absent}");
         let file = directory.path().join("ca.pem");
         fs::write(&file, "nothing").unwrap();
         let none = read(Some(&file), &host).unwrap_err();

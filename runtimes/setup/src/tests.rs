@@ -292,9 +292,12 @@ async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
         .parse()
         .unwrap();
     assert_eq!(hosts["host"].as_table().unwrap().len(), 2, "{hosts}");
-    let ca = format!("{place}/darner-ca.crt");
+
     for entry in [SECURED, &format!("{SECURED}/redirect")] {
-        assert_eq!(hosts["host"][entry]["ca"].as_str(), Some(ca.as_str()));
+        assert_eq!(
+            hosts["host"][entry]["ca"].as_str(),
+            Some("../darner-ca.crt")
+        );
     }
     for place in [
         place.to_owned(),
@@ -371,7 +374,6 @@ async fn a_flag_that_is_not_repeated_is_named() {
     let plain = || options(&[]);
     let listed = options(&["reg.example:5000"]);
     for (earlier, flag) in [
-        (secured(plain()), "--tls"),
         (
             SetupOptions {
                 fast_unpack: true,

@@ -162,7 +162,6 @@ fn the_stored_configuration_is_used_only_for_its_manager() {
     assert!(!other.lacks_logins());
 }
 
-/// After a rollback the older version reads what this one has written, and ignores a file that lacks a field.
 #[test]
 fn a_file_of_an_older_version_is_read_and_written_back_whole() {
     let older = include_str!("membership-format-1.json");
@@ -178,12 +177,17 @@ fn a_file_of_an_older_version_is_read_and_written_back_whole() {
     assert_eq!((rule.tag_ttl_ms, rule.max_connections), (Some(5000), 3));
     file.write(&known).expect("written");
     let written = fs::read_to_string(file.path()).expect("there");
-    // Earlier versions ignore the fields that they do not know.
-    let older = older.replace(
-        "\"token_service\"",
-        "\"keep_private_on_node\": false, \"token_service\"",
-    );
-    assert_eq!(json(&written), json(&older));
+    let mut expected = json(older);
+    for rule in expected["rules"]["upstreams"]
+        .as_array_mut()
+        .expect("a list")
+    {
+        rule["keep_private_on_node"] = false.into();
+        rule.as_object_mut()
+            .expect("a rule")
+            .remove("seeds_see_passwords");
+    }
+    assert_eq!(json(&written), expected);
 }
 
 #[tokio::test(start_paused = true)]

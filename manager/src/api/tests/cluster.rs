@@ -143,6 +143,7 @@ async fn the_overview_adds_up_what_nodes_count() {
 fn failing(errors: u64) -> Figures {
     let mut figures = reported_figures(1, 1);
     figures.upstreams[0].errors = errors;
+    figures.upstreams[0].errors_in_a_row = errors;
     figures.upstreams[0].remaining = None;
     figures.upstreams[0].last_error = (errors > 0).then(|| FailedRead {
         message: "it rains".to_owned(),

@@ -96,7 +96,7 @@ async fn members_are_filtered_by_their_descriptions() {
         ("label=zone=", 0),
         ("label=zone%3Da&role=seed", 1),
         ("id=a-", 6),
-        ("id=A", 0),
+        ("id=A", 6),
         ("id=b-3", 1),
         ("cluster=west", 5),
         ("cluster=default", 6),

@@ -109,7 +109,7 @@ async fn serve(
         head.push(stream.read_u8().await.unwrap());
     }
     let head = String::from_utf8(head).unwrap();
-    let path = head.split(' ').nth(1).unwrap().to_owned();
+    let path = head.split([' ', '?']).nth(1).unwrap().to_owned();
     let credential = stream.get_ref().1.peer_certificates().is_some();
     let answer = script(&path);
     seen.lock().push((path, credential));

@@ -52,7 +52,7 @@ async fn a_client_is_passed_on_as_itself() {
     let seen = &registry.seen()[0];
     assert_eq!(
         (seen.path.as_str(), seen.query.as_str()),
-        ("/v2/team/app/tags/list", "n=2&last=a")
+        ("/v2/team/app/tags/list", "n=2&last=a&ns=r.example")
     );
     assert_eq!(seen.header("authorization"), "Bearer client-token");
     assert_eq!(seen.header("range"), "bytes=0-1");
