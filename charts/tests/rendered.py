@@ -150,6 +150,8 @@ def check_files(where, container, volumes, settings):
         sources = [secret]
         for source in volumes[name].get("projected", {}).get("sources", []):
             sources += source.values()
+            if token := source.get("serviceAccountToken"):
+                there.add(f"{place}/{token['path']}")
         there |= {f"{place}/{item['path']}" for source in sources for item in source.get("items", [])}
         if secret and "items" not in secret:
             there |= {f"{place}/tls.crt", f"{place}/tls.key"}
@@ -256,7 +258,7 @@ def main():
     for document in documents:
         if document["kind"] not in FOREIGN:
             check_schema(document, version)
-        if document["kind"] == "ConfigMap" and "mirror.toml" in document["data"]:
+        if document["kind"] == "ConfigMap" and "mirror.toml" in document.get("data", {}):
             settings |= document["data"]
     workloads = [document for document in documents if document["kind"] in WORKLOADS]
     for workload in workloads:

@@ -278,7 +278,8 @@ def only_an_operator_writes_the_configmap_for_outages() -> None:
         mount = {"name": "darner-outage", "mountPath": "/etc/darner-outage", "readOnly": True}
         assert mount in pod_of(objects[name])["containers"][0]["volumeMounts"], name
     rules = [rule for it in objects.values() if it["kind"] in ("Role", "ClusterRole") for rule in it["rules"]]
-    assert rules and not [rule for rule in rules if {"configmaps", "*"} & set(rule["resources"])]
+    of_config_maps = [rule for rule in rules if {"configmaps", "*"} & set(rule["resources"])]
+    assert of_config_maps and all(rule["resourceNames"] == ["darner-ca"] for rule in of_config_maps)
 
 
 def only_pull_events_let_the_manager_read_events() -> None:

@@ -107,8 +107,8 @@ oidc.client_id: { needs: [oidc.issuer] }
 oidc.public_url: { needs: [oidc.issuer] }
 identity.certificate: { needs: [identity.key, identity.ca] }
 identity.key: { needs: [identity.certificate] }
-identity.cluster_key_file: { excludes: [identity.certificate, identity.token_file, identity.cluster_key_secret] }
-identity.cluster_key_secret: { excludes: [identity.certificate, identity.token_file] }
+identity.cluster_key_file: { excludes: [identity.certificate, identity.token_file, identity.pod_token_file, identity.cluster_key_secret] }
+identity.cluster_key_secret: { excludes: [identity.certificate, identity.token_file, identity.pod_token_file] }
 {{- end }}
 
 {{- define "darner.pairFaults" -}}

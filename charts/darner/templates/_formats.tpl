@@ -229,6 +229,7 @@ scheduler.addresses: { format: urlWithoutPath }
 manager.address: { format: urlWithoutPath }
 manager.certificate_lifetime: { min: 10 }
 manager.join_tokens_secret: { format: object, value: identity.tokensSecret }
+manager.retired_tokens_secret: { format: object }
 manager.retired_tokens_secret: { format: object, value: fullnameOverride or the release's name }
 oidc.issuer: { format: secureUrl }
 oidc.client_id: { format: oidcName }

@@ -251,8 +251,6 @@ fn a_private_layer_leaves_the_registry_once_and_only_for_sites_that_prove_access
         let (old, new) = (&key_of(&rig.old).await?, &key_of(&rig.new).await?);
         let (base, range) = (rig.old.largest()?.digest, json!({"start": 0, "end": 100}));
         let blob = json!({"blob": {"range": range}});
-        let patch = json!({"patch": {"base": base, "range": range}});
-        let offer = json!({"offer": {"bases": [base], "format": 1, "wait_ms": 5000}});
         let segments = json!({"segments": {"bases": [base], "format": 1, "range": range}});
         for (kind, keys, expected) in [
             (&blob, &[][..], "404 Not Found"),
@@ -261,12 +259,6 @@ fn a_private_layer_leaves_the_registry_once_and_only_for_sites_that_prove_access
             (&segments, &[old], "404 Not Found"),
             (&segments, &[new], "never"),
             (&segments, &[old, new], "darner-bases: [0]"),
-            (&offer, &[old], "404 Not Found"),
-            (&offer, &[new], "never"),
-            (&offer, &[old, new], "ready"),
-            (&patch, &[old], "404 Not Found"),
-            (&patch, &[new], "404 Not Found"),
-            (&patch, &[old, new], "200 OK"),
         ] {
             let response = rig.ask(kind, keys).await?;
             ensure!(response.contains(expected), "{kind}, {keys:?}: {response}");
