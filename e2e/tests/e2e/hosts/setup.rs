@@ -189,7 +189,7 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
             format!("ok       mirror {mirror}: answers"),
             format!("ok       upstream {NAME} ({url}): has {image}, read without credentials"),
             format!("ok       round-trip {image}: the mirror has it for every runtime"),
-            "is set up, in 2 files".to_owned(),
+            "is set up, in 3 files".to_owned(),
         ] {
             ensure!(printed.contains(&line), "no {line:?} in\n{printed}");
         }
@@ -250,7 +250,7 @@ fn set_up_skopeo_pulls_through_the_mirror() {
         let before = tree::read(&root)?;
         let mut setup = darner::command()?;
         setup
-            .args(["setup", "podman", "--registry", name, "--root"])
+            .args(["setup", "podman", "--same-for-all", name, "--root"])
             .arg(&root);
         setup.args(["--mirror", &up.url("registry")?]);
         setup.args(["--probe", &upstream.images.tiny.reference(name)]);
@@ -329,7 +329,7 @@ fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
         let done = text(&process::run(setup).await?);
         ensure!(done.contains("reloaded dockerd"), "{done}");
         ensure!(done.contains("is available to Docker"), "{done}");
-        let expected_mirror = format!("{mirror}/");
+        let expected_mirror = format!("{mirror}/").replace("http:", "https:");
         darner_e2e::wait::until("dockerd knows the mirror", async || {
             let mirrors = dockerd.mirrors().await.ok()?;
             (mirrors == [expected_mirror.clone()]).then_some(())

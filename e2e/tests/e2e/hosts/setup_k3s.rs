@@ -51,7 +51,7 @@ fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
         let edited = fs::read_to_string(file)?;
         for path in ["/redirect/v2", "", "/digests/v2"] {
             ensure!(
-                edited.contains(&format!("- \"{mirror}{path}\"")),
+                edited.contains(&format!("- \"{mirror}{path}\"").replace("http:", "https:")),
                 "{edited}"
             );
         }

@@ -165,7 +165,7 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
             }
             let mut setup = darner::command()?;
             setup.args(["setup", "podman", "--mirror", &up.url("registry")?]);
-            setup.args(["--registry", BLOCKED, "--registry", &open]);
+            setup.args(["--registry", BLOCKED, "--same-for-all", &open]);
             setup.arg("--root").arg(&root);
             process::run(setup).await?;
             for (programs, before) in releases.iter().zip(before) {
@@ -248,7 +248,7 @@ fn signed_images_come_through_the_mirror() {
             "podman",
             "--mirror",
             &up.url("registry")?,
-            "--registry",
+            "--same-for-all",
             &open,
         ]);
         setup.arg("--root").arg(&root);

@@ -160,7 +160,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
         let before = tree::read(&root)?;
         let mut setup = darner::command()?;
         set_up(&mut setup, "podman", &up, &authority)?;
-        setup.args(["--registry", NAME, "--root"]).arg(&root);
+        setup.args(["--same-for-all", NAME, "--root"]).arg(&root);
         setup.args(["--probe", &upstream.images.tiny.reference(NAME)]);
         process::run(setup).await?;
         let image = &upstream.images.small;
@@ -261,7 +261,7 @@ fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
             anyhow::Ok((failed.status.code().context("killed")?, stderr))
         };
         let (status, stderr) = run(&scene.path("data-up/registry-tls/authority.pem")).await?;
-        ensure!(status == 1 && stderr.contains("tls = true"), "{stderr}");
+        ensure!(status == 1 && stderr.contains("tls = false"), "{stderr}");
         let elsewhere = scene.make_directory("elsewhere")?;
         LocalTlsServer::open(&elsewhere, [127, 0, 0, 1].into())?;
         let (status, stderr) = run(&elsewhere.join("authority.pem")).await?;

@@ -3,9 +3,11 @@
 use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_resolve::sample::MIN_SHARED_SIZE;
 use darner_mirror_store::StoredContent;
+use darner_mirror_upstream::RegistryHealth;
 use darner_mirror_upstream::{PrivateOpening, declared_media_type};
 use darner_proto::name::{Reference, Repository};
 use darner_proto::outage::answer::OutageAnswer;
+use darner_proto::outage::choice::{ClaimedRecord, RecordWeight, TagClaim, unknown_image};
 use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::{ResolveRequest, ResolveTarget};
 use darner_proto::wire;
@@ -33,6 +35,18 @@ impl ContentService {
                 // A name that is not held costs the registry no probe.
                 if !private.is_empty() && self.opens_to_peers(repository).await {
                     claims.extend(private);
+                } else if !private.is_empty()
+                    && self.opens_in_outage(repository)
+                    && self.0.resolver.health(repository).await == RegistryHealth::Healthy
+                {
+                    // The asking node may lack a route, and have an older image. It learns only when this one has pulled the tag.
+                    claims.extend(private.iter().filter_map(TagClaim::record).map(|record| {
+                        TagClaim::Record(ClaimedRecord {
+                            digest: unknown_image(),
+                            weight: RecordWeight::Expired,
+                            ..*record
+                        })
+                    }));
                 }
             }
             wire::Claims {

@@ -148,6 +148,13 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
             .await?;
         browser
             .until(
+                "the question",
+                "document.title.startsWith('Remove the pin')",
+            )
+            .await?;
+        browser.press("Remove the pin base").await?;
+        browser
+            .until(
                 "the pin to be removed",
                 "document.querySelector('.nothing') !== null",
             )
