@@ -133,8 +133,19 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     let session = args.run.session();
     let found = match &args.ca {
         None if !args.no_tls => mirror_authority::find(&session, &args.mirror).await,
-        _ => None,
+        _ => Ok(None),
     };
+    let found = match found {
+        Ok(found) => found,
+        Err(error) => {
+            say_lines(format_args!("error: {error}"));
+            return ExitCode::FAILURE;
+        }
+    };
+    let is_ca_from_outside = found.is_some()
+        && !args.tls
+        && !session.is_of_running_host()
+        && args.mirror != crate::mirror_connection::LOCAL_MIRROR;
     let is_needed = args.tls || args.ca.is_some();
     let ca = found
         .map(Ok)
@@ -153,6 +164,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         },
         ca,
         wants_plain_http: args.no_tls,
+        is_ca_from_outside,
         registries,
         same_for_all: args.same_for_all,
         only: args.only,

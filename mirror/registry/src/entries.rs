@@ -19,6 +19,7 @@ use darner_mirror_frontend::respond::{Reply, insert};
 use darner_proto::digest::Digest;
 use darner_proto::name::{DOCKER_HUB, Reference};
 use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_proto::pulls::PullProblem;
 use darner_service::config::KNOWN;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -124,9 +125,9 @@ impl RegistryFront {
             RequestedObject::Manifest(tag @ Reference::Tag(_))
                 if call.may_hide_login && !self.resolves_as_registry_would(call, tag) =>
             {
-                return Err(RegistryRefusal::no_manifest(
-                    "the runtime resolves this registry's tags itself, with its own login",
-                ));
+                let why = "the runtime resolves this registry's tags itself, with its own login";
+                call.record_problem(PullProblem::NoCredentials, why);
+                return Err(RegistryRefusal::no_manifest(why));
             }
             RequestedObject::Manifest(Reference::Digest(digest)) if !call.is_head() => {
                 let is_unknown = || !self.content.knows_manifest(repository, *digest);

@@ -16,6 +16,8 @@ pub struct SetupOptions {
     /// The certificate authority of a mirror with TLS, in PEM form.
     pub ca: Option<String>,
     pub wants_plain_http: bool,
+    /// The files are for another root, and [`Self::ca`] comes from a mirror outside it.
+    pub is_ca_from_outside: bool,
     /// The registries of `--registry`.
     pub registries: Vec<RegistryName>,
     /// Those of them that show every account the same images.

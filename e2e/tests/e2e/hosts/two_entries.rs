@@ -223,7 +223,7 @@ fn podman_tries_the_registry_between_the_two_entries() {
         fs::create_dir_all(root.join("etc/containers"))?;
         fs::write(root.join("etc/containers/registries.conf"), "")?;
         routes
-            .set_up(&root, &["podman", "--no-tls", "--registry", HOST])
+            .set_up(&root, &["podman", "--registry", HOST])
             .await?;
         let settings = root.join("etc/containers/registries.conf.d/50-darner.conf");
         let podman = Podman::of(&system, Program::Podman, scene, "podman", &settings).await?;
@@ -240,7 +240,7 @@ fn podman_tries_the_registry_between_the_two_entries() {
         // The mirror's route stands for the anonymous view of a virtual repository.
         ensure!(pull().await? == id(&routes.new)?, "the anonymous image");
         routes
-            .set_up(&root, &["podman", "--no-tls", "--same-for-all", HOST])
+            .set_up(&root, &["podman", "--same-for-all", HOST])
             .await?;
         routes.check_outages(pull).await
     });

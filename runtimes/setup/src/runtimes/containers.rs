@@ -67,6 +67,17 @@ pub(super) fn targets(
         notes: notes(&settings, options),
         ..RuntimePlan::default()
     };
+    // These tools read CAs only from the certs.d of their own root, even if they are given this registries.conf.
+    let without_ca = SetupOptions {
+        ca: None,
+        ..options.clone()
+    };
+    let options = if options.is_ca_from_outside {
+        targets.notes.push("it does not verify a mirror that runs outside --root; add --tls if it runs in that root".to_owned());
+        &without_ca
+    } else {
+        options
+    };
     let (mut new, mut signed) = (Vec::new(), Vec::new());
     for name in options.names(KNOWN.iter().map(|(name, _)| *name)) {
         if settings

@@ -237,6 +237,11 @@ impl TrackedPull {
             self.problems
                 .retain(|(target, ..)| *target != request.target);
         }
+        // A runtime that has resolved the tag itself may still pull the image here.
+        if request.is_answered && request.problem.is_none() && request.layer.is_none() {
+            self.problems
+                .retain(|it| it.1 != PullProblem::NoCredentials || it.0 != self.first_target);
+        }
         if let Some((problem, detail)) = request.problem.clone() {
             // Only a later request shows that the runtime has reached a registry which the mirror cannot.
             let at = match problem {

@@ -32,6 +32,7 @@ fn options(registries: &[&str]) -> SetupOptions {
         only: false,
         same_for_all: Vec::new(),
         wants_plain_http: true,
+        is_ca_from_outside: false,
         adopt: crate::Adoption::None,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
