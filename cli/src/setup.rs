@@ -145,7 +145,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     let is_ca_from_outside = found.is_some()
         && !args.tls
         && !session.is_of_running_host()
-        && args.mirror != crate::mirror_connection::LOCAL_MIRROR;
+        && session.authority(None).ok() != found;
     let is_needed = args.tls || args.ca.is_some();
     let ca = found
         .map(Ok)

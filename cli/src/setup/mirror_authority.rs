@@ -23,13 +23,13 @@ pub(super) async fn find(
         .authority(None)
         .ok()
         .filter(|_| mirror == LOCAL_MIRROR);
-    // The machines of an image that is being built each make their own CA.
-    if mirror == LOCAL_MIRROR && !session.is_of_running_host() {
-        return Ok(stored);
-    }
     let offered = offered_at(mirror).await;
     match (stored, offered) {
-        (Some(stored), Some(Some(_))) if !verifies(mirror, &stored).await => Err(OtherAuthority),
+        (Some(stored), Some(Some(_)))
+            if session.is_of_running_host() && !verifies(mirror, &stored).await =>
+        {
+            Err(OtherAuthority)
+        }
         (Some(stored), _) => Ok(Some(stored)),
         (None, None) => Ok(session.earlier_authority(mirror)),
         // A proxy in front of the mirror may speak only plain HTTP.

@@ -217,6 +217,9 @@ pub(crate) fn plan_setup(
     if report.has_none() {
         return Err(absent(runtimes));
     }
+    if options.is_ca_from_outside {
+        report.warn("these files trust only the mirror that runs on this machine. For a machine image, pass --no-tls, and repeat setup on each machine".to_owned());
+    }
     if options.ca.is_none() && !options.wants_plain_http {
         report.warn("the mirror offers no TLS, or has not run yet, so runtimes use plain HTTP. A program that takes its port would get their credentials: run this again once the mirror runs".to_owned());
     }
