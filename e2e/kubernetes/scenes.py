@@ -525,7 +525,9 @@ def last_release(cluster: Cluster) -> None:
         helm("upgrade")
     pulls(cluster)
     test(cluster)
-    wait_for("revoked join tokens", 30, lambda: not kubectl("get", "secret", "darner-tokens", "--output=jsonpath={.data}"))
+    wait_for(
+        "revoked join tokens", 30, lambda: not kubectl("get", "secret", "darner-tokens", "--output=jsonpath={.data}")
+    )
     platforms.uninstall()
     assert files() == before
     own.unlink()

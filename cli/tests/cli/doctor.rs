@@ -49,6 +49,7 @@ impl Host {
         let mut command = self.darner(&["doctor", "--offline", "-o", "json"]);
         command.args(["--set", &format!("pieces.listen={busy_port}")]);
         command.args(["--set", "registry.listen=127.0.0.1:1"]);
+        command.args(["--set", "registry.tls=false"]);
         command.args(["--set", "admin.listen=192.0.2.1:7430"]);
         command.args(["--set", "pieces.advertise=192.0.2.1:7421"]);
         command
@@ -328,7 +329,7 @@ fn the_doctor_checks_how_runtimes_authenticate_the_mirror() {
     host.darner(&mirror).assert().success();
     let (_, findings) = host.doctor();
     let plain = find(&findings, "tls", "");
-    assert_eq!(plain["level"], "warning");
+    assert_eq!(plain["level"], "note");
     assert!(plain["found"].as_str().unwrap().contains("plain HTTP"));
     let certificate = expired_certificate();
     let ca = host.path().join("ca.pem");

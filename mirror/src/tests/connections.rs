@@ -24,7 +24,7 @@ async fn the_ping_is_answered_without_the_network() {
 async fn malformed_connections_are_answered_and_closed() {
     let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
-    let hello = [&[0x16, 3, 1, 2, 0, 1][..], &[0; 500]].concat();
+    let hello = [&[0x16, 3, 1, 2, 0, 1][..], &[0; 511]].concat();
     assert!(front.raw(&hello).await.starts_with('\x15'), "no TLS alert");
     let body = front
         .raw(b"GET /v2/ HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello")

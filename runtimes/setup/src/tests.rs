@@ -332,7 +332,7 @@ async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
     assert_eq!(changes.len(), 4, "{report}");
     assert!(report["restart_needed"].as_array().unwrap().is_empty());
     sandbox.set_up(&options(&[])).await.unwrap();
-    assert!(!sandbox.path(&ca).exists());
+    assert!(!sandbox.path(&format!("{place}/darner-ca.crt")).exists());
     sandbox.tear_down().unwrap();
     assert_eq!(sandbox.snapshot(), before);
 }
