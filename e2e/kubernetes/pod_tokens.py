@@ -1,8 +1,9 @@
 """A compromised node has its mirror's service account token, and tries to join as a further member."""
 
 import json
+import shutil
 
-from cluster import PLACE, Cluster
+from cluster import Cluster
 from release import PROGRAM, kubectl
 
 
@@ -14,22 +15,28 @@ def check(cluster: Cluster) -> None:
     assert not any("secret" in volume for volume in pod["spec"]["volumes"]), pod["spec"]["volumes"]
     bound = ["--bound-object-kind=Pod", f"--bound-object-name={pod['metadata']['name']}"]
     manager = kubectl("get", "service", "darner-manager", "--output=jsonpath={.spec.clusterIP}")
-    (PLACE / "stolen.crt").write_text(kubectl("get", "configmap", "darner-ca", r"--output=jsonpath={.data.ca\.crt}"))
+    # The node may not see the build directory.
+    inside = "/var/log/stolen"
+    outside = node.disk / "var/log/stolen"
+    outside.mkdir()
+    shutil.copy(PROGRAM, outside / "darner")
+    (outside / "ca.crt").write_text(kubectl("get", "configmap", "darner-ca", r"--output=jsonpath={.data.ca\.crt}"))
     for audience, role, name, refusal in [
         (["--audience=darner"], "mirror", "node9", f"may join only as {node.name}"),
         (["--audience=darner"], "seed", "darner-seed-9", "nor the valid token of a seed's pod"),
         ([], "mirror", "node9", "nor the valid token of a mirror's pod"),
     ]:
-        (PLACE / "stolen.token").write_text(kubectl("create", "token", "darner-mirror", *audience, *bound))
+        (outside / "token").write_text(kubectl("create", "token", "darner-mirror", *audience, *bound))
         settings = {
-            "data_dir": PLACE / "stolen",
+            "data_dir": f"{inside}/data",
             "node.id": name,
             "mirror.role": role,
             "manager.address": f"https://{manager}:7423",
-            "identity.pod_token_file": PLACE / "stolen.token",
-            "identity.ca": PLACE / "stolen.crt",
+            "identity.pod_token_file": f"{inside}/token",
+            "identity.ca": f"{inside}/ca.crt",
             **{f"{it}.listen": "127.0.0.1:0" for it in ("registry", "pieces", "admin")},
         }
         flags = [f"--set={key}={value}" for key, value in settings.items()]
-        output = node.run("timeout", "30", PROGRAM, "mirror", *flags, check=False)
+        output = node.run("timeout", "30", f"{inside}/darner", "mirror", *flags, check=False)
         assert refusal in output, output
+    shutil.rmtree(outside)
