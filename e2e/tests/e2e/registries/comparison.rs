@@ -19,6 +19,7 @@
 //! | each 403 for a node's anonymous request | one for `/v2/` |
 //! | each empty challenge for such a request | eight for a probe |
 //! | a node is refused a repository that was public | eight for its probe, for one pull |
+//! | an outage has ended | eight for one probe |
 //!
 //! When a runtime repeats a request after a 401, the mirror asks the registry each time. An answer from a node's memory
 //! is excused only for the lifetime of that memory.

@@ -303,6 +303,7 @@ impl PullJudge {
             }
             if is_above_rule(counted) {
                 exceptions.insert(RuleException::Learning);
+                counted = counted.saturating_sub(requests_of_recovery(pull));
                 if !pull.is_repeated {
                     let probes = usize::from(was_public) * probing_nodes(pull);
                     let pings = requests_after_refusals(pull);
@@ -697,6 +698,29 @@ fn is_comparable(pull: &ComparedPull<'_>) -> bool {
 /// A node's request for `/v2/`.
 fn is_ping(entry: &RegistryLogEntry) -> bool {
     is_of_node(entry) && entry.request.is_none() && !entry.is_for_token
+}
+
+/// A node learns of the end of an outage by a probe. That has its own timer, so it may fall into any of the next pulls.
+fn requests_of_recovery(pull: &ComparedPull<'_>) -> usize {
+    let Some(failed) = pull
+        .log
+        .iter()
+        .rposition(|it| is_of_node(it) && it.is_outage())
+    else {
+        return 0;
+    };
+    let Some(ping) = (failed..pull.log.len())
+        .skip(1)
+        .find(|at| is_ping(&pull.log[*at]))
+    else {
+        return 0;
+    };
+    let anonymous = (ping..pull.log.len())
+        .filter(|at| is_of_node(&pull.log[*at]) && pull.log[*at].requester.is_anonymous());
+    anonymous
+        .take(PROBE_REQUESTS)
+        .filter(|at| *at >= pull.start)
+        .count()
 }
 
 /// A 403 may be a firewall's, so each one allows its node a ping. Harbor's empty challenge for an unknown project may be a lost
