@@ -38,8 +38,6 @@ use crate::{ContentBody, ContentService, Descriptor, OpenError, chunks};
 
 /// Content that was used this recently may be on its way to other nodes.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
-/// With the search for holders, this stays below the default of `first_byte_timeout`.
-const MEMORY_WAIT: Duration = Duration::from_secs(7);
 const NEEDS_STORE: DownloadFailure = DownloadFailure::Source(SourceFailure::NeedsStore);
 
 type Opened = Result<(ContentBody, ServedFrom), OpenError>;
@@ -144,10 +142,9 @@ impl ContentService {
         let mut passing = self
             .pass_through(content, &origin, &response.ranges, reason)
             .await;
-        // Slow clients may keep all memory for minutes. After the headers, this client could no longer fall back.
-        timeout(MEMORY_WAIT, passing.reserve())
-            .await
-            .map_err(|_| OpenError::TimedOut)?;
+        // Slow clients may keep all memory for minutes. No headers go out meanwhile, so that the request's deadline
+        // ends the wait with an error, and the client falls back.
+        passing.reserve().await;
         let opening = response.open(passing, headers_at);
         with_early_headers(sleep_until(headers_at), opening.boxed()).await
     }

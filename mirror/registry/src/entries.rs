@@ -156,7 +156,7 @@ impl RegistryFront {
                 self.first_tries
                     .insert(call, FailedTry::Refused(refusal.clone()));
             }
-            // Holders show no listed image while the registry answers their probes, so they may have one although nothing was found.
+            // While the registry answers their probes, holders serve no listed image. So the cluster may hold this tag after all.
             if self.content.opens_in_outage(repository) {
                 self.follow_own_try(call, true);
             }

@@ -39,7 +39,7 @@ impl ContentService {
                     && self.opens_in_outage(repository)
                     && self.0.resolver.health(repository).await == RegistryHealth::Healthy
                 {
-                    // The asking node may lack a route, and have an older image. It learns only when this one has pulled the tag.
+                    // The asking node may lack a route, and have an older image. It gets the time of this node's pull, but no digest.
                     claims.extend(private.iter().filter_map(TagClaim::record).map(|record| {
                         TagClaim::Record(ClaimedRecord {
                             digest: unknown_image(),
