@@ -247,8 +247,8 @@ settings! {
         /// `scheduler`. Deleting a key revokes and replaces its token within 5 seconds. RBAC: get, create and patch
         /// `secrets`.
         join_tokens_secret: Option<String> = value(Text, parse::kubernetes_secret).optional(),
-        /// Such a Secret that the manager empties once no pod of `[kubernetes] mirror_daemon_set` mounts it. Its tokens
-        /// are valid until then.
+        /// Kubernetes Secret with join tokens that stay valid while a pod of `[kubernetes] mirror_daemon_set` mounts it.
+        /// The manager then revokes them.
         retired_tokens_secret: Option<String> = value(Text, parse::kubernetes_secret).optional(),
         /// At least 12 characters. Only a manager without accounts uses it, to create `admin` instead of printing a
         /// setup link.
@@ -279,7 +279,7 @@ settings! {
         /// Manager: the schedulers' Deployment.
         scheduler_deployment: Option<String> = value(Text, parse::kubernetes_deployment).optional(),
         /// ConfigMap, `[namespace/]name`, in which the manager publishes the CA certificates. It then admits the pods of
-        /// those three workloads by their service account tokens.
+        /// mirrors, seeds and schedulers by their service account tokens.
         ca_config_map: Option<String> = value(Text, parse::kubernetes_config_map).optional(),
         /// Manager: the mirrors' image. `darner images --outage` warns if new nodes need its registry.
         mirror_image: Option<ImageName> = value(Text, parse::named).optional(),
@@ -387,8 +387,8 @@ settings! {
         insecure: bool = boolean().or(false),
         /// Join token for the first certificate, from `darner manager token create`.
         token_file: Option<PathBuf> = path().optional(),
-        /// Alternatively a pod's service account token with the audience `darner`. It goes only to a manager of
-        /// `[kubernetes] ca_config_map` or `ca`.
+        /// A pod's service account token with the audience `darner`, in place of `token_file`. The process first verifies
+        /// the manager with `[kubernetes] ca_config_map` or `ca`.
         pod_token_file: Option<PathBuf> = path().optional(),
         /// A certificate that the operator provides and renews.
         files: Option<IdentityFiles> = group(identity_files),
