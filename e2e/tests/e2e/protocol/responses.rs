@@ -1,7 +1,5 @@
 //! Responses to well-behaved clients: headers, ranges, many readers of one blob.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::clients::raw;
@@ -50,7 +48,7 @@ fn manifests_and_blobs_have_the_headers_that_clients_need() {
 }
 
 #[test]
-fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once() {
+fn the_ping_needs_no_network_and_an_invalid_tls_hello_gets_an_alert() {
     scene::run("answers_ping", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -58,18 +56,10 @@ fn the_ping_needs_no_network_and_tls_on_the_plain_port_is_rejected_at_once() {
         let address = up.address("registry")?;
         let ping = raw::request(address, "GET", "/v2/", "").await?;
         ensure!(ping.status == 200, "{}", ping.describe());
-        // The beginning of a TLS ClientHello, as podman sends it to every port.
-        let hello = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
-        let exchange = raw::exchange(address, &hello);
-        let response = tokio::time::timeout(Duration::from_secs(5), exchange).await;
-        let response = response.context("a TLS client is kept waiting")??;
-        ensure!(
-            response.is_empty()
-                || response.starts_with(b"HTTP/1.0 400")
-                || response.starts_with(b"HTTP/1.1 400"),
-            "{:?}",
-            String::from_utf8_lossy(&response)
-        );
+        // A whole record, since the port serves TLS too and would wait for the rest.
+        let hello = [&[0x16, 3, 1, 2, 0, 1][..], &[0; 511]].concat();
+        let response = raw::exchange(address, &hello).await?;
+        ensure!(response.first() == Some(&0x15), "{response:?}");
         Ok(())
     });
 }
