@@ -13,6 +13,7 @@
 pub(crate) mod folder;
 pub(crate) mod images;
 mod inventory;
+mod lent;
 mod origins;
 mod retention;
 #[cfg(test)]
@@ -66,6 +67,8 @@ pub(crate) struct RuntimeContent {
     private: Option<PrivateLinks>,
     upstreams: Upstreams,
     files: HashMap<Digest, RuntimeFile>,
+    /// The layers that the stores were given from fast unpacking's files: see [`lent`].
+    borrowed: HashSet<Digest>,
     inventory: RuntimeInventory,
     origins: RuntimeBlobOrigins,
     retention: LayerRetention,
@@ -121,6 +124,7 @@ impl RuntimeContent {
             private,
             upstreams,
             files: HashMap::new(),
+            borrowed: HashSet::new(),
             inventory: RuntimeInventory::default(),
             origins,
             retention: LayerRetention::default(),
@@ -215,6 +219,9 @@ impl RuntimeContent {
                 .map(|it| Box::pin(it.runtime_evidence().any_expected()));
             select_all(passing).await;
             tokio::time::sleep(ARRIVAL_INTERVAL).await;
+            if !self.new_loans().is_empty() {
+                return;
+            }
             let expected = self
                 .stores()
                 .flat_map(|it| it.runtime_evidence().expected());
@@ -243,6 +250,7 @@ impl RuntimeContent {
             }
         };
         self.update_files(&listed, now);
+        self.end_loans(now);
 
         let since = |repository: &_| public_horizon_ms(&self.upstreams, repository);
         let is_origin = |repository: &Repository, digest: &_| {
@@ -279,8 +287,9 @@ impl RuntimeContent {
         let deadline = Instant::now() + HASHING_TIME;
         let duplicates = duplicates.iter().take_while(|_| Instant::now() < deadline);
         let room = self.max_open.saturating_sub(open);
-        let mut outcome = Ok(());
-        for digest in new.iter().chain(duplicates).take(room) {
+        let (mut outcome, loans) = (Ok(()), self.new_loans());
+        self.borrowed.extend(&loans);
+        for digest in new.iter().chain(&loans).chain(duplicates).take(room) {
             outcome = outcome.and(self.take(digest, is_public(digest)));
         }
         outcome.and(
@@ -315,7 +324,10 @@ impl RuntimeContent {
             .stores()
             .flat_map(|store| store.runtime_evidence().expire(is_overdue))
             .collect();
-        if overdue.iter().any(|digest| !listed.contains_key(digest)) {
+        if overdue
+            .iter()
+            .any(|digest| !listed.contains_key(digest) && !self.is_lent(digest))
+        {
             self.retention.dropped(now);
         }
         let keeps_layers = self.retention.keeps_layers(self.files.values(), now);

@@ -1,5 +1,10 @@
 {{/* The parts of a mirror's pod for fastUnpack. */}}
 
+{{/* Not empty if mirrors' pods have the container. Without mirror.containerd.root, the nodes have another runtime. */}}
+{{- define "darner.fastUnpacks" -}}
+{{- if and (.Values.fastUnpack).enabled .Values.mirror.containerd.root }}true{{ end -}}
+{{- end }}
+
 {{/* The node's directories that the container mounts at their own paths: YAML, by the names of their volumes. It mounts a
      socket's directory, since containerd creates a new socket at each start. */}}
 {{- define "darner.fastUnpackPaths" -}}
@@ -11,8 +16,9 @@ k3s-socket: /run/k3s/containerd
 {{- else -}}
 containerd-socket: {{ dir $socket | quote }}
 {{- end }}
-{{- range $short, $path := include "darner.containerdRoots" . | required "fastUnpack needs mirror.containerd.root" | fromYaml }}
+{{- range $short, $path := include "darner.containerdRoots" . | fromYaml }}
 {{ $short }}-snapshots: {{ $path }}/io.containerd.snapshotter.v1.overlayfs
+{{ $short }}-erofs: {{ $path }}/io.containerd.snapshotter.v1.erofs
 {{- end }}
 {{- end }}
 
@@ -20,7 +26,7 @@ containerd-socket: {{ dir $socket | quote }}
 {{- define "darner.ownPriorityClass" -}}
 {{- $values := (index . 0).Values -}}
 {{- /* An upgrade with --reuse-values lacks the default. */ -}}
-{{- $isWanted := and ($values.fastUnpack).enabled (ne (toString $values.fastUnpack.createPriorityClass) "false") -}}
+{{- $isWanted := and (include "darner.fastUnpacks" (index . 0)) (ne (toString $values.fastUnpack.createPriorityClass) "false") -}}
 {{- if and $isWanted (eq (index . 1) "mirror") (not $values.mirror.priorityClassName) }}{{ include "darner.globalName" . }}{{ end -}}
 {{- end }}
 

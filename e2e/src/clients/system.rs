@@ -205,7 +205,7 @@ impl System {
 }
 
 /// The same number as in e2e/install.
-const CLIENTS_VERSION: u32 = 1;
+const CLIENTS_VERSION: u32 = 2;
 
 /// Whether the file system of `directory` supports overlay mounts; in a container it may not.
 pub async fn has_overlay(directory: &Path) -> Result<bool> {

@@ -214,7 +214,11 @@ impl Downloads {
     }
 
     async fn find_ingest(&self, digest: Digest) -> Option<RuntimeIngest> {
-        let folder = self.parts().store.runtime_evidence().folder()?.to_owned();
+        let evidence = self.parts().store.runtime_evidence();
+        if let Some(lent) = evidence.lent(&digest) {
+            return Some(RuntimeIngest(lent.file.clone()));
+        }
+        let folder = evidence.folder()?.to_owned();
         tokio::task::spawn_blocking(move || RuntimeIngest::find(&folder, &digest))
             .await
             .ok()?

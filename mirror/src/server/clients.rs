@@ -85,6 +85,7 @@ pub(super) async fn bind(
             socket,
             registry.routes(),
             node.pulls.clone(),
+            node.stores(),
             &node.health,
             shutdown,
         ),

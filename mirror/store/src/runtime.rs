@@ -75,7 +75,12 @@ impl ContentStore {
         path: &Path,
         is_intact: impl FnOnce(&File, u64) -> io::Result<bool>,
     ) -> io::Result<RuntimeFileOutcome> {
-        let file = disk::open(path)?;
+        // Until the runtime has its copy, a lent file stands in for it. That file has no name, so it must stay open.
+        let file = disk::open(path).map(Arc::new).or_else(|error| {
+            let lent = self.runtime_evidence().lent_whole(digest);
+            lent.filter(|_| self.inner.ledger.lock().keeps_runtime_files())
+                .ok_or(error)
+        })?;
         let (inner, size) = (&self.inner, file.metadata()?.len());
         let held = self.size_of(digest);
         if is_busy(&mut inner.ledger.lock(), digest) {
@@ -94,7 +99,7 @@ impl ContentStore {
         ledger.take_from_runtime(*digest, size, path.into());
         let passed = inner.runtime_evidence.arrived(digest);
         if held.is_some() || passed.is_some() {
-            ledger.share(digest, &Arc::new(file));
+            ledger.share(digest, &file);
         }
         inner.disk.set_runtime_folder(path.parent().unwrap_or(path));
         inner.metrics.totals(ledger.totals());
@@ -115,6 +120,14 @@ impl ContentStore {
             inner.remove_files(vec![unknown], vec![own]);
         }
         Ok(RuntimeFileOutcome::Taken)
+    }
+
+    /// The runtime has its copy of a lent file, which the store now closes. Blocks.
+    pub fn runtime_copied(&self, digest: &Digest) {
+        let blob = self.inner.ledger.lock().runtime_blob(digest);
+        if let Some(Ok(file)) = blob.as_ref().map(|it| disk::open(&it.path)) {
+            self.inner.ledger.lock().share(digest, &Arc::new(file));
+        }
     }
 
     /// The runtime has removed its file. Blocks.

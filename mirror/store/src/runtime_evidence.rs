@@ -1,9 +1,10 @@
 //! What the content service and the scan of the runtime's folder tell each other.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
@@ -24,6 +25,7 @@ pub struct RuntimeEvidence {
     obstacle: Mutex<Option<SharingObstacle>>,
     expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
     added: Notify,
+    lent: Mutex<HashMap<Digest, Weak<LentFile>>>,
     /// The blobs that the runtime had before this process, with their repositories.
     labels: OnceLock<Arc<[(Digest, Repository)]>>,
 }
@@ -33,6 +35,14 @@ pub struct RuntimeEvidence {
 pub struct PassedBlob {
     pub registry: RegistryName,
     pub map: PieceMap,
+}
+
+/// The file in which fast unpacking keeps a layer until the runtime has its copy. The loan ends when this is dropped.
+#[derive(Debug)]
+pub struct LentFile {
+    pub file: Arc<File>,
+    /// Of the whole layer.
+    pub size: u64,
 }
 
 /// Why a node without room shares less than it could.
@@ -100,6 +110,23 @@ impl RuntimeEvidence {
             expected.insert(digest, (Instant::now(), blob));
             self.added.notify_one();
         }
+    }
+
+    pub fn lend(&self, digest: Digest, file: &Arc<LentFile>) {
+        let mut lent = self.lent.lock();
+        lent.retain(|_, it| it.strong_count() > 0);
+        lent.insert(digest, Arc::downgrade(file));
+    }
+
+    /// The file may still be growing.
+    pub fn lent(&self, digest: &Digest) -> Option<Arc<LentFile>> {
+        self.lent.lock().get(digest)?.upgrade()
+    }
+
+    /// A lent file that has all of the layer.
+    pub fn lent_whole(&self, digest: &Digest) -> Option<Arc<File>> {
+        let lent = self.lent(digest)?;
+        (lent.file.metadata().ok()?.len() == lent.size).then(|| lent.file.clone())
     }
 
     pub fn expected(&self) -> Vec<Digest> {

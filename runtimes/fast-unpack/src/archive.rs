@@ -48,6 +48,8 @@ pub(crate) struct TarEntry {
     pub(crate) modified: Duration,
     pub(crate) accessed: Duration,
     pub(crate) extended_attributes: Attributes,
+    /// Whether `mkfs.erofs`, which has a reader of its own, would read the entry differently or refuse it.
+    pub(crate) is_ambiguous: bool,
     size: u64,
 }
 
@@ -57,6 +59,8 @@ pub(crate) struct TarReader<R> {
     /// What is left of the current entry's content, and the padding after it.
     unread: u64,
     padding: u64,
+    /// Whether the archive has ended within the padding.
+    pub(crate) is_cut_short: bool,
 }
 
 impl<R: BufRead> TarReader<R> {
@@ -65,24 +69,43 @@ impl<R: BufRead> TarReader<R> {
             source,
             unread: 0,
             padding: 0,
+            is_cut_short: false,
         }
     }
 
     /// `None` at the archive's end.
     pub(crate) fn next_entry(&mut self) -> Result<Option<TarEntry>> {
-        let (mut records, mut long_name, mut long_target) = Default::default();
+        let (mut records, mut long_name, mut long_target) =
+            <(Attributes, Vec<u8>, Vec<u8>)>::default();
+        let mut is_ambiguous = false;
         while let Some(block) = self.next_header()? {
             let mut entry = parse_header(&block)?;
+            let is_second = match block[156] {
+                b'x' => !records.is_empty(),
+                b'g' => !(records.is_empty() && long_name.is_empty() && long_target.is_empty()),
+                b'L' | b'K' => records.contains_key(&b"size"[..]),
+                _ => false,
+            };
+            is_ambiguous |= is_second || is_ambiguous_header(&block);
+            entry.is_ambiguous = is_ambiguous;
             match block[156] {
                 b'x' => records = parse_records(&self.extension(entry.size)?)?,
                 b'g' => {
-                    entry.apply(parse_records(&self.extension(entry.size)?)?)?;
+                    let records = parse_records(&self.extension(entry.size)?)?;
+                    // `mkfs.erofs` applies them to all later entries. `git archive` writes this one.
+                    entry.is_ambiguous |= records.keys().any(|key| key != b"comment");
+                    entry.apply(records)?;
                     entry.kind = TarKind::GlobalHeader;
                     return Ok(Some(entry));
                 }
                 b'L' => long_name = until_nul(&self.extension(entry.size)?).to_vec(),
                 b'K' => long_target = until_nul(&self.extension(entry.size)?).to_vec(),
                 flag => {
+                    entry.is_ambiguous |= [("path", &long_name), ("linkpath", &long_target)]
+                        .iter()
+                        .any(|(key, long)| {
+                            !long.is_empty() && records.contains_key(key.as_bytes())
+                        });
                     entry.apply(records)?;
                     for (field, long) in [
                         (&mut entry.name, long_name),
@@ -93,6 +116,7 @@ impl<R: BufRead> TarReader<R> {
                         }
                     }
                     entry.kind = kind_of(flag, &entry.name)?;
+                    entry.is_ambiguous |= entry.kind != TarKind::File && entry.size > 0;
                     // Other kinds have no content, whatever size they state.
                     self.expect(if entry.kind == TarKind::File {
                         entry.size
@@ -136,6 +160,7 @@ impl<R: BufRead> TarReader<R> {
         // The archive may end within the padding.
         let mut padding = (&mut self.source).take(std::mem::take(&mut self.padding));
         io::copy(&mut padding, &mut io::sink())?;
+        self.is_cut_short |= padding.limit() > 0;
         let header = self.next_block()?;
         ensure!(
             header.is_some() || self.next_block()?.is_none(),
@@ -163,6 +188,8 @@ impl TarEntry {
                 !key.starts_with(b"GNU.sparse."),
                 "the archive has a sparse file"
             );
+            self.is_ambiguous |= key.starts_with(b"LIBARCHIVE.xattr.")
+                || key == b"mtime" && (value.starts_with(b"-") || value.ends_with(b"."));
             if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
                 self.extended_attributes.insert(name.to_vec(), value);
                 continue;
@@ -226,6 +253,7 @@ fn parse_header(block: &[u8; BLOCK]) -> Result<TarEntry> {
         ),
         accessed: Duration::ZERO,
         extended_attributes: Attributes::new(),
+        is_ambiguous: false,
     };
     match &block[257..265] {
         b"ustar\x0000" if !block.ends_with(b"tar\0") => {
@@ -242,6 +270,27 @@ fn parse_header(block: &[u8; BLOCK]) -> Result<TarEntry> {
         _ => bail!("a tar header has an unusual format"),
     }
     Ok(entry)
+}
+
+/// `mkfs.erofs` skips an entry without a type, takes GNU's times for a part of the name, leaves the last bytes out of the checksum, keeps
+/// negative times, and refuses some empty numbers.
+fn is_ambiguous_header(block: &[u8; BLOCK]) -> bool {
+    let begins_number = |at: usize| {
+        block[at..at + 8]
+            .trim_ascii_start()
+            .first()
+            .is_some_and(|it| matches!(it, b'0'..=b'7' | 0x80))
+    };
+    let numbers: &[usize] = match block[156] {
+        b'x' | b'g' | b'L' | b'K' => &[124],
+        b'3' | b'4' => &[100, 108, 116, 124, 136, 329, 337],
+        _ => &[100, 108, 116, 124, 136],
+    };
+    block[156] == 0
+        || block[100] == 0x80
+        || block[262] == b' ' && block[345] != 0
+        || block[500..] != [0; 12]
+        || !numbers.iter().copied().all(begins_number)
 }
 
 /// The checksum's own field counts as spaces.

@@ -29,18 +29,33 @@ use messages::{
 };
 pub(crate) use writer::{ContentWriter, OpenedIngest};
 
-pub(crate) const SNAPSHOTTER: &str = "overlayfs";
 const CONTENT: &str = "containerd.services.content.v1.Content";
 const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 
 pub(crate) type Labels = BTreeMap<String, String>;
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes>>;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Snapshotter {
+    Overlayfs,
+    Erofs,
+}
+
+impl Snapshotter {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Overlayfs => "overlayfs",
+            Self::Erofs => "erofs",
+        }
+    }
+}
+
 /// Clones share the connection.
 #[derive(Debug, Clone)]
 pub(crate) struct ContainerdClient {
     channel: Channel,
     namespace: &'static str,
+    pub(crate) snapshotter: Snapshotter,
     /// Protects what this client creates from containerd's garbage collection.
     lease: Option<AsciiMetadataValue>,
 }
@@ -49,7 +64,7 @@ pub(crate) struct ContainerdClient {
 #[derive(Debug)]
 pub(crate) struct ActiveSnapshot {
     pub(crate) directory: PathBuf,
-    /// The nearest layer first.
+    /// The nearest layer first; only with overlayfs.
     pub(crate) lower: Vec<PathBuf>,
 }
 
@@ -68,6 +83,7 @@ impl ContainerdClient {
         Ok(Self {
             channel: channel.map_err(cause)?,
             namespace,
+            snapshotter: Snapshotter::Overlayfs,
             lease: None,
         })
     }
@@ -130,7 +146,7 @@ impl ContainerdClient {
 
     pub(crate) async fn has_snapshot(&self, key: String) -> Result<bool> {
         let request = PrepareRequest {
-            snapshotter: SNAPSHOTTER.to_owned(),
+            snapshotter: self.snapshotter.name().to_owned(),
             key,
             ..PrepareRequest::default()
         };
@@ -145,7 +161,7 @@ impl ContainerdClient {
         labels: Labels,
     ) -> Result<Option<ActiveSnapshot>> {
         let request = PrepareRequest {
-            snapshotter: SNAPSHOTTER.to_owned(),
+            snapshotter: self.snapshotter.name().to_owned(),
             key,
             parent: parent.map(|it| it.to_string()).unwrap_or_default(),
             labels,
@@ -165,7 +181,7 @@ impl ContainerdClient {
         labels: Labels,
     ) -> Result<()> {
         let request = CommitRequest {
-            snapshotter: SNAPSHOTTER.to_owned(),
+            snapshotter: self.snapshotter.name().to_owned(),
             name: chain_id.to_string(),
             key,
             labels,
@@ -184,9 +200,9 @@ impl ContainerdClient {
         found.map(|it: OneText| it.text).map_err(failed)
     }
 
-    /// The directory of the overlayfs snapshotter.
     pub(crate) async fn snapshotter_root(&self) -> Result<PathBuf> {
-        let text = format!("type==io.containerd.snapshotter.v1,id=={SNAPSHOTTER}");
+        let name = self.snapshotter.name();
+        let text = format!("type==io.containerd.snapshotter.v1,id=={name}");
         let found: PluginList = self
             .call(
                 "containerd.services.introspection.v1.Introspection",
@@ -200,7 +216,7 @@ impl ContainerdClient {
             .into_iter()
             .find_map(|mut it| it.exports.remove("root"));
         Ok(root
-            .with_context(|| format!("containerd has no snapshotter {SNAPSHOTTER}"))?
+            .with_context(|| format!("containerd has no snapshotter {name}"))?
             .into())
     }
 
@@ -281,9 +297,8 @@ impl ContainerdClient {
 
 impl ActiveSnapshot {
     fn of(list: MountList) -> Result<Self> {
-        let [mount] = &list.mounts[..] else {
-            bail!("the snapshot has several mounts, or none");
-        };
+        // With erofs, the mounts of the lower layers come first, and the last one's kind has prefixes.
+        let mount = list.mounts.last().context("the snapshot has no mount")?;
         let option = |name: &str| mount.options.iter().find_map(|it| it.strip_prefix(name));
         match (
             mount.kind.as_str(),
@@ -295,10 +310,14 @@ impl ActiveSnapshot {
                 directory: mount.source.clone().into(),
                 lower: Vec::new(),
             }),
-            ("overlay", Some(upper), Some(lower), None) => Ok(Self {
-                directory: upper.into(),
-                lower: lower.split(':').map(PathBuf::from).collect(),
-            }),
+            ("overlay" | "format/mkdir/overlay", Some(upper), Some(lower), None)
+                if upper.starts_with('/') =>
+            {
+                Ok(Self {
+                    directory: upper.into(),
+                    lower: lower.split(':').map(PathBuf::from).collect(),
+                })
+            }
             _ => bail!("the snapshot has an unusual mount"),
         }
     }

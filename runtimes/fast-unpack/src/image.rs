@@ -10,6 +10,8 @@ use serde::Deserialize;
 
 use crate::containerd::{ContainerdClient, Labels};
 
+/// The label of a compressed layer that has its diffID.
+pub(crate) const UNCOMPRESSED: &str = "containerd.io/uncompressed";
 /// overlayfs mounts no more.
 const MAX_LAYERS: usize = 500;
 /// containerd passes annotations with this prefix on to the snapshotter, as labels.
@@ -34,7 +36,9 @@ pub(crate) struct ImageLayer {
     pub(crate) chain_id: Digest,
     pub(crate) parent: Option<Digest>,
     /// The labels that name the layer's registry in the content store.
-    pub(crate) content_labels: Labels,
+    content_labels: Labels,
+    /// Whether containerd keeps the compressed layer after the pull.
+    pub(crate) is_kept: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -114,6 +118,9 @@ impl PulledImage {
                 "a layer's digest is not SHA-256"
             );
             let parent = layers.last().map(|below| below.chain_id);
+            // With `discard_unpacked_layers`, no label of the manifest keeps the layer from the garbage collection.
+            let name = blob.digest.to_string();
+            let is_kept = manifest_labels.values().any(|it| *it == name);
 
             layers.push(ImageLayer {
                 number: layers.len() + 1,
@@ -124,6 +131,7 @@ impl PulledImage {
                 }),
                 parent,
                 content_labels: labels.clone(),
+                is_kept,
             });
         }
         Ok(Self {
@@ -144,6 +152,13 @@ impl ImageLayer {
             .and_then(|it| it.get("org.opencontainers.image.ref.name"));
         let name = name.map(|it| format!("{it}@")).unwrap_or_default();
         format!("layer-{name}{}", self.blob.digest)
+    }
+
+    /// Like containerd, this records the diffID only if the tar has matched it.
+    pub(crate) fn blob_labels(&self, has_matched: bool) -> Labels {
+        let mut labels = self.content_labels.clone();
+        labels.extend(has_matched.then(|| (UNCOMPRESSED.to_owned(), self.diff_id.to_string())));
+        labels
     }
 
     pub(crate) fn snapshot_labels(&self) -> Labels {

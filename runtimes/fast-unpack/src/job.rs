@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use darner_proto::digest::Digest;
 use darner_service::fast_unpack::{MAX_DURATION, UnpackEvent, UnpackObstacle};
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,6 +28,7 @@ use tokio_util::task::TaskTracker;
 use crate::board::{Admission, JobBoard, JobId, MissingLayer};
 use crate::containerd::{ContainerdClient, Labels};
 use crate::image::{ImageLayer, PulledImage};
+use crate::later_copy::{DeferredWriter, LaterCopies, LayerFile};
 use crate::node::SuitableNode;
 use crate::obstacle::Classify as _;
 use crate::pipeline::{self, StagedLayer};
@@ -53,6 +55,9 @@ pub(crate) struct ImageJob<'a> {
     pub(crate) image: PulledImage,
     pub(crate) board: &'a watch::Sender<JobBoard>,
     pub(crate) requested: &'a RequestedLayers,
+    pub(crate) copies: &'a LaterCopies,
+    /// The files of committed layers that containerd is to get later, with the layers' numbers.
+    pub(crate) uncopied: Mutex<Vec<(usize, Arc<LayerFile>)>>,
     pub(crate) mirror: mpsc::Sender<UnpackEvent>,
     pub(crate) progress: Arc<JobProgress>,
     pub(crate) threads: TaskTracker,
@@ -60,6 +65,14 @@ pub(crate) struct ImageJob<'a> {
     pub(crate) extractions: Mutex<HashSet<Digest>>,
     /// Ends the job once it has committed the layers that are ready.
     pub(crate) stop: CancellationToken,
+}
+
+/// A layer that waits for its commit.
+#[derive(Debug)]
+struct ReadyLayer {
+    files: StagedLayer,
+    /// `None` if containerd's copy is taken care of.
+    compressed: Option<DeferredWriter>,
 }
 
 impl ImageJob<'_> {
@@ -79,7 +92,28 @@ impl ImageJob<'_> {
         }
     }
 
-    /// Removes the staged files. Follows [`Self::run`].
+    /// Gives containerd the compressed layers that it lacks. Follows [`Self::run`].
+    pub(crate) async fn copy_layers(&self, shutdown: &ProcessShutdown) -> Result<()> {
+        let files = std::mem::take(&mut *self.uncopied.lock());
+        let copies = Vec::from_iter(files.into_iter().map(|(number, file)| {
+            (
+                self.key(format_args!("copy{number}")),
+                &self.image.layers[number - 1],
+                file,
+            )
+        }));
+        if copies.is_empty() {
+            return Ok(());
+        }
+        // The manifest keeps each blob once it is committed.
+        let work = self.node.containerd.with_lease(&self.key("work"))?;
+        let copied = self.copies.make(copies, &work, self.board, shutdown).await;
+        copied.context(
+            "containerd lacks a compressed layer, so the image cannot be exported or pushed",
+        )
+    }
+
+    /// Removes the staged files. Follows [`Self::copy_layers`].
     pub(crate) async fn clean_up(&self) -> Result<()> {
         self.threads.close();
         let _ = timeout(THREADS_TIMEOUT, self.threads.wait()).await;
@@ -197,6 +231,13 @@ impl ImageJob<'_> {
             .context("the staging snapshot exists already")?
             .directory;
 
+        let bytes = layers
+            .iter()
+            .map(|it| it.blob.size)
+            .fold(0, u64::saturating_add);
+        let copies_later =
+            self.node.allows_later_copies(bytes)? && self.copies.has_room_for(layers.len());
+
         let (mut stages, mut planned, mut is_useless) =
             (Vec::new(), Vec::new(), CancellationToken::new());
         for layer in layers {
@@ -209,8 +250,14 @@ impl ImageJob<'_> {
                 self.progress
                     .update(|it| it.expected = it.expected.saturating_add(layer.blob.size));
                 stages.push(
-                    self.stage_while_claimed(layer, &staging, is_useless.clone(), sender)
-                        .boxed(),
+                    self.stage_while_claimed(
+                        layer,
+                        &staging,
+                        copies_later,
+                        is_useless.clone(),
+                        sender,
+                    )
+                    .boxed(),
                 );
             }
             planned.push(PlannedLayer {
@@ -237,13 +284,14 @@ impl ImageJob<'_> {
         &self,
         layer: &ImageLayer,
         staging: &Path,
+        copies_later: bool,
         is_useless: CancellationToken,
-        result: oneshot::Sender<Result<StagedLayer>>,
+        result: oneshot::Sender<Result<ReadyLayer>>,
     ) {
         tokio::select! {
             biased;
             () = self.until(|board| !board.has_claim(self.id, layer.chain_id)) => {}
-            staged = self.stage(layer, staging, &is_useless) => {
+            staged = self.stage(layer, staging, copies_later, &is_useless) => {
                 if staged.is_err() {
                     is_useless.cancel();
                 }
@@ -252,33 +300,43 @@ impl ImageJob<'_> {
         }
     }
 
-    /// Returns when the tar has matched its diffID, and the content store has the compressed layer.
+    /// Returns when the tar has matched its diffID, and the compressed layer is in the content store or in a file.
     async fn stage(
         &self,
         layer: &ImageLayer,
         staging: &Path,
+        copies_later: bool,
         is_useless: &CancellationToken,
-    ) -> Result<StagedLayer> {
+    ) -> Result<ReadyLayer> {
         let transfer = LayerTransfer {
             layer,
             containerd: &self.pull,
             requested: self.requested,
             mirror: &self.mirror,
             progress: &self.progress,
+            copies: self.copies,
+            waits_in: copies_later.then_some(staging),
+            tasks: &self.threads,
         };
         let (sender, compressed) = mpsc::channel(transfer::QUEUE);
         let directory = staging.join(layer.number.to_string());
-        let unpacking =
-            pipeline::unpack(layer, compressed, directory, &self.threads, &self.progress);
+        let unpacking = pipeline::unpack(
+            layer,
+            compressed,
+            self.pull.snapshotter,
+            directory,
+            &self.threads,
+            &self.progress,
+        );
         let unpacking = is_useless.run_until_cancelled(unpacking).map(|staged| {
             let staged = staged.unwrap_or_else(|| Err(anyhow!("a layer below has failed")));
             anyhow::Ok(staged.inspect_err(|_| is_useless.cancel()))
         });
         // A layer that cannot be unpacked here is still downloaded, as containerd would have to do next.
-        let (writer, staged) = tokio::try_join!(transfer.run(sender), unpacking)?;
-        let stored = transfer.finish(writer, staged.is_ok()).await;
-        let staged = staged.classify(UnpackObstacle::UnusualImage)?;
-        stored.map(|()| staged)
+        let (place, staged) = tokio::try_join!(transfer.run(sender), unpacking)?;
+        let stored = transfer.finish(place, staged.is_ok()).await;
+        let files = staged.classify(UnpackObstacle::UnusualImage)?;
+        stored.map(|compressed| ReadyLayer { files, compressed })
     }
 
     async fn until(&self, condition: impl Fn(&JobBoard) -> bool) {

@@ -10,28 +10,34 @@
 //! ```text
 //! server    the mirror's connections
 //!  |--> node       whether this node's containerd is suitable
+//!  |--> admission  whether a busy node leaves the process enough CPU time to begin
 //!  |--> watchdog   when to give up
 //!  |--> priority   whether containerd would get more CPU time
 //!  '--> job        one image: leases, staging, syncing, and commits in order
 //!        |--> image      the layers, from the manifest and the config
 //!        |--> board      which images run at once, and layers that several pulls share
 //!        |--> transfer   one compressed layer: from its source to the pipeline and the content store
+//!        |     '--> later_copy   a file for that layer, so that the pull does not wait for the content store
 //!        '--> pipeline   three threads that inflate, hash and write
 //!              |--> archive   reads a tar
-//!              '--> tree      writes its entries as containerd does
+//!              |--> tree      writes its entries as containerd does for overlayfs
+//!              '--> erofs     writes them into one file, as `mkfs.erofs` does
 //! containerd   the client for its gRPC API
 //! obstacle     the kinds of errors, for metrics
 //! ```
 //!
 //! A job ends when less than 5 % of the disk is free. Sparse files and names with `..` are left to containerd. If the process is
-//! killed, the pull goes on at once with what was downloaded. If it is frozen, the layers that it was writing stay locked
-//! until it is killed.
+//! killed, containerd goes on at once, and asks the mirror for the layers that it lacks. If the process is frozen, the layers that it
+//! was writing stay locked until it is killed.
 
+mod admission;
 mod archive;
 mod board;
 mod containerd;
+mod erofs;
 mod image;
 mod job;
+mod later_copy;
 mod node;
 mod obstacle;
 mod pipeline;

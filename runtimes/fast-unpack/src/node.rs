@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::net::UnixStream;
 
 use crate::FastUnpackOptions;
-use crate::containerd::{ContainerdClient, SNAPSHOTTER};
+use crate::containerd::{ContainerdClient, Snapshotter};
 use crate::obstacle::Classify as _;
 
 /// Those of k3s and RKE2, of k0s, and the usual one, which on their nodes would be Docker's.
@@ -36,6 +36,12 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_ADMIN);
 /// The part of the disk that stays free, so that containerd can take over before the staged files are gone.
 const RESERVE_PERCENT: u64 = 5;
+/// A later copy needs room for a layer twice. The kubelet removes images if less than 15 % are free.
+const LATER_COPY_RESERVE_PERCENT: u64 = 20;
+/// For each compressed byte: this process's file, containerd's copy, and the unpacked files.
+const LATER_COPY_ROOM: u64 = 5;
+/// On a fuller disk, the second copy may take one such part of the room.
+const NEGLIGIBLE_PARTS: u64 = 50;
 
 /// The program for which containerd pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +56,7 @@ pub(crate) struct SuitableNode {
     pub(crate) settings: ContainerdPullSettings,
     /// containerd creates its socket anew at each start.
     pub(crate) started_at: SystemTime,
-    socket: PathBuf,
+    client: PullClient,
     pub(crate) snapshotter_root: PathBuf,
 }
 
@@ -67,29 +73,36 @@ impl SuitableNode {
     /// Nothing is cached, since containerd may restart with other settings.
     pub(crate) async fn check(options: &FastUnpackOptions, client: PullClient) -> Result<Self> {
         check_privileges()?;
-        let (containerd, socket) = connect(options.containerd_socket.as_deref(), client).await?;
+        let (mut containerd, socket) =
+            connect(options.containerd_socket.as_deref(), client).await?;
         let snapshotter_root = match client {
             PullClient::Cri => {
-                check_cri(&serde_json::from_str(&containerd.cri_config().await?)?)?;
+                let config = serde_json::from_str(&containerd.cri_config().await?)?;
                 let root = containerd.image_filesystem().await?;
-                require(
-                    root.extension().is_some_and(|it| it == SNAPSHOTTER),
-                    format_args!(
-                        "containerd's snapshotter in {} is not {SNAPSHOTTER}",
-                        root.display()
-                    ),
-                )?;
+                containerd.snapshotter = [Snapshotter::Overlayfs, Snapshotter::Erofs]
+                    .into_iter()
+                    .find(|it| root.extension() == Some(it.name().as_ref()))
+                    .with_context(|| {
+                        format!(
+                            "containerd's snapshotter in {} is not overlayfs or erofs",
+                            root.display()
+                        )
+                    })
+                    .classify(UnpackObstacle::UnsuitableNode)?;
+                check_cri(&config, containerd.snapshotter)?;
                 root
             }
             PullClient::Docker => containerd.snapshotter_root().await?,
         };
         let visible = snapshotter_root.join("snapshots").metadata();
-        visible.with_context(|| {
-            format!(
-                "cannot see {}; in the Helm chart, set mirror.containerd.root",
-                snapshotter_root.display()
-            )
-        })?;
+        visible
+            .with_context(|| {
+                format!(
+                    "cannot see {}; in the Helm chart, set mirror.containerd.root",
+                    snapshotter_root.display()
+                )
+            })
+            .classify(UnpackObstacle::UnsuitableNode)?;
         let running = RunningContainerd {
             version: &containerd.version().await?,
             socket: &socket,
@@ -100,66 +113,94 @@ impl SuitableNode {
             options.containerd_config.as_deref(),
         );
         let (settings, limit) = match client {
-            PullClient::Cri => (
-                ContainerdPullSettings::of_cri(&host, config, running),
-                "containerd's max_concurrent_downloads",
-            ),
+            PullClient::Cri => {
+                ContainerdPullSettings::check_snapshots(&host, config, running)
+                    .or_else(|why| require(false, why))?;
+                (
+                    ContainerdPullSettings::of_cri(&host, config, running),
+                    "containerd's max_concurrent_downloads",
+                )
+            }
             PullClient::Docker => (
                 ContainerdPullSettings::of_docker(&host, config, running)
                     .map_err(anyhow::Error::msg)?,
                 "Docker's max-concurrent-downloads",
             ),
         };
-        ensure!(
+        require(
             settings.download_slots > 1,
-            "{limit} is 1, so other pulls would have to wait"
-        );
+            format_args!("{limit} is 1, so other pulls would have to wait"),
+        )?;
         Ok(Self {
             containerd,
             settings,
             started_at: socket.metadata()?.modified()?,
-            socket,
+            client,
             snapshotter_root,
         })
     }
 
     pub(crate) fn check_room(&self, needed: u64) -> Result<()> {
-        let disk = rustix::fs::statvfs(&self.snapshotter_root)?;
-        let usable = disk
-            .f_bavail
-            .saturating_sub(disk.f_blocks / 100 * RESERVE_PERCENT);
-        if usable.saturating_mul(disk.f_frsize) <= needed {
+        if self.room(RESERVE_PERCENT)? <= needed {
             return Err(anyhow!("containerd's disk has too little free space")
                 .classify(UnpackObstacle::Disk));
         }
         Ok(())
     }
 
-    /// `None` if containerd's process is not visible, as in a pod.
-    pub(crate) async fn containerd_process(&self) -> Option<i32> {
-        let peer = UnixStream::connect(&self.socket)
-            .await
-            .ok()?
-            .peer_cred()
-            .ok()?;
-        peer.pid().filter(|id| *id > 0)
+    /// Whether a pull may end before containerd has its copy of so many compressed bytes. Docker's users push what they have just
+    /// pulled, and a containerd that syncs promises that the copy survives a power cut.
+    pub(crate) fn allows_later_copies(&self, bytes: u64) -> Result<bool> {
+        let fits = self.room(LATER_COPY_RESERVE_PERCENT)? > bytes.saturating_mul(LATER_COPY_ROOM)
+            || self.room(RESERVE_PERCENT)? > bytes.saturating_mul(NEGLIGIBLE_PARTS);
+        Ok(fits && self.client == PullClient::Cri && !self.settings.syncs)
+    }
+
+    fn room(&self, reserve_percent: u64) -> Result<u64> {
+        let disk = rustix::fs::statvfs(&self.snapshotter_root)?;
+        let usable = disk
+            .f_bavail
+            .saturating_sub(disk.f_blocks / 100 * reserve_percent);
+        Ok(usable.saturating_mul(disk.f_frsize))
     }
 }
 
-async fn connect(named: Option<&Path>, client: PullClient) -> Result<(ContainerdClient, PathBuf)> {
-    let (usual, remedy): (&[&str], _) = match client {
-        PullClient::Cri => (
-            &CRI_SOCKETS,
-            "in the Helm chart, set fastUnpack.containerdSocket",
-        ),
-        PullClient::Docker => (&DOCKER_SOCKETS, "start Docker, or set --containerd-socket"),
+/// `None` if containerd's process is not visible, as in a pod.
+pub(crate) async fn containerd_process(options: &FastUnpackOptions) -> Option<i32> {
+    let docker = options.docker.then_some(PullClient::Docker);
+    for client in [PullClient::Cri].into_iter().chain(docker) {
+        for socket in sockets(options.containerd_socket.as_deref(), client) {
+            if let Ok(connection) = UnixStream::connect(socket).await {
+                return connection.peer_cred().ok()?.pid().filter(|id| *id > 0);
+            }
+        }
+    }
+    None
+}
+
+fn sockets(named: Option<&Path>, client: PullClient) -> Vec<&Path> {
+    let usual: &[&str] = match client {
+        PullClient::Cri => &CRI_SOCKETS,
+        PullClient::Docker => &DOCKER_SOCKETS,
     };
-    let mut failure = anyhow!("containerd's socket is not in its usual place; {remedy}");
     let usual = usual
         .iter()
-        .map(Path::new)
+        .map(|it| Path::new(*it))
         .filter(|it| named.is_none() && it.exists());
-    for socket in Vec::from_iter(usual.chain(named)) {
+    usual.chain(named).collect()
+}
+
+async fn connect(named: Option<&Path>, client: PullClient) -> Result<(ContainerdClient, PathBuf)> {
+    let remedy = match client {
+        PullClient::Cri => "in the Helm chart, set fastUnpack.containerdSocket",
+        PullClient::Docker => "start Docker, or set --containerd-socket",
+    };
+    // One install serves all nodes of a cluster, also those with another runtime or socket.
+    let mut failure = anyhow!("containerd's socket is not in its usual place; {remedy}");
+    if client == PullClient::Cri {
+        failure = failure.classify(UnpackObstacle::UnsuitableNode);
+    }
+    for socket in sockets(named, client) {
         match ContainerdClient::connect(socket, client.namespace()).await {
             Ok(containerd) => return Ok((containerd, socket.to_owned())),
             Err(error) => failure = error,
@@ -194,7 +235,7 @@ fn require(holds: bool, otherwise: impl Display) -> Result<()> {
     Err(anyhow!("{otherwise}").classify(UnpackObstacle::UnsuitableNode))
 }
 
-fn check_cri(config: &Value) -> Result<()> {
+fn check_cri(config: &Value, default: Snapshotter) -> Result<()> {
     require(
         config["enableSelinux"] == false,
         "containerd has enable_selinux set",
@@ -206,7 +247,7 @@ fn check_cri(config: &Value) -> Result<()> {
     {
         let snapshotter = runtime["snapshotter"].as_str().unwrap_or_default();
         require(
-            ["", SNAPSHOTTER].contains(&snapshotter),
+            ["", default.name()].contains(&snapshotter),
             format_args!("the runtime handler {handler} uses the snapshotter {snapshotter}"),
         )?;
     }

@@ -1,7 +1,8 @@
 //! Unpacks one layer on three threads: the first inflates it, and passes each chunk to one that hashes and one that writes.
 
+use std::fs::File;
 use std::io::{self, BufRead, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,6 +11,8 @@ use flate2::bufread::MultiGzDecoder;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_util::task::TaskTracker;
 
+use crate::containerd::Snapshotter;
+use crate::erofs;
 use crate::image::ImageLayer;
 use crate::tree::{LayerPosition, LayerTree};
 use crate::watchdog::JobProgress;
@@ -21,8 +24,42 @@ const QUEUE: usize = 16;
 /// A layer's files, which are removed when this is dropped, unless they have moved into their snapshot.
 #[derive(Debug)]
 pub(crate) struct StagedLayer {
-    pub(crate) tree: LayerTree,
-    _directory: StagingDirectory,
+    /// `None` if the directory has an EROFS file instead.
+    tree: Option<LayerTree>,
+    directory: StagingDirectory,
+}
+
+/// Blocks.
+impl StagedLayer {
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory.path
+    }
+
+    /// Completes the layer with what it takes from the layers below, the nearest first. An EROFS file takes nothing.
+    pub(crate) fn inherit(&self, lower: &[PathBuf]) -> Result<()> {
+        self.tree
+            .as_ref()
+            .map_or(Ok(()), |tree| tree.inherit(lower))
+    }
+
+    /// Moves the layer into the new snapshot whose files belong in `target`. With `syncs`, that change survives a power cut. The
+    /// files themselves need a sync of their own.
+    pub(crate) fn install(&self, target: &Path, syncs: bool) -> Result<()> {
+        match &self.tree {
+            Some(tree) => tree.install(target)?,
+            None => std::fs::rename(
+                self.directory().join(erofs::FILE),
+                target.with_file_name(erofs::FILE),
+            )?,
+        }
+        if syncs {
+            // The third is the directory of all snapshots, in which containerd has just named this one.
+            for directory in target.ancestors().take(3) {
+                File::open(directory)?.sync_all()?;
+            }
+        }
+        Ok(())
+    }
 }
 
 #[derive(Debug)]
@@ -44,6 +81,7 @@ impl Drop for StagingDirectory {
 pub(crate) async fn unpack(
     layer: &ImageLayer,
     compressed: Receiver<Bytes>,
+    snapshotter: Snapshotter,
     directory: PathBuf,
     threads: &TaskTracker,
     progress: &Arc<JobProgress>,
@@ -73,15 +111,25 @@ pub(crate) async fn unpack(
         path: directory,
         threads: threads.clone(),
     };
+    let diff_id = layer.diff_id;
     let writing = threads.spawn_blocking(move || {
         let mut tar = ChunkReader::new(for_writer);
-        let tree = LayerTree::extract(&mut tar, directory.path.clone(), position)?;
+        let path = &directory.path;
+        let tree = match snapshotter {
+            Snapshotter::Overlayfs => Some(LayerTree::extract(&mut tar, path.clone(), position)?),
+            Snapshotter::Erofs => {
+                std::fs::create_dir(path)?;
+                erofs::convert(
+                    &mut tar,
+                    &File::create_new(path.join(erofs::FILE))?,
+                    &diff_id,
+                )?;
+                None
+            }
+        };
         // The diffID also covers what follows the archive's end.
         io::copy(&mut tar, &mut io::sink())?;
-        anyhow::Ok(StagedLayer {
-            tree,
-            _directory: directory,
-        })
+        anyhow::Ok(StagedLayer { tree, directory })
     });
     inflating.await?.context("cannot decompress the layer")?;
     let staged = writing.await??;

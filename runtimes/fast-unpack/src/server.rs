@@ -12,8 +12,8 @@ use darner_proto::digest::Digest;
 use darner_proto::pulls::bounded_text;
 use darner_service::clock::now_ms;
 use darner_service::fast_unpack::{
-    HEARTBEAT, MAX_DURATION, SILENCE_TIMEOUT, UnpackEvent, UnpackObstacle, UnpackRequest, receive,
-    send,
+    HEARTBEAT, MAX_DURATION, SILENCE_TIMEOUT, UnpackEvent, UnpackObstacle, UnpackRequest,
+    cpu_remedy, receive, send,
 };
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
@@ -21,14 +21,17 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use crate::admission;
 use crate::board::JobBoard;
 use crate::containerd::ContainerdClient;
 use crate::image::PulledImage;
 use crate::job::ImageJob;
-use crate::node::{PullClient, SuitableNode};
+use crate::later_copy::LaterCopies;
+use crate::node::{PullClient, SuitableNode, containerd_process};
 use crate::obstacle::{Classify as _, obstacle_of};
 use crate::priority::has_own_priority;
 use crate::transfer::RequestedLayers;
@@ -65,6 +68,7 @@ struct UnpackServer {
     /// The names of the jobs that may still need their leases.
     lease_owners: Mutex<HashSet<String>>,
     requested: RequestedLayers,
+    copies: LaterCopies,
     shutdown: ProcessShutdown,
 }
 
@@ -87,6 +91,7 @@ pub async fn serve(
         clients: clients.map(|it| (it, watch::Sender::default())).collect(),
         lease_owners: Mutex::default(),
         requested: RequestedLayers::new(shutdown.clone()),
+        copies: LaterCopies::default(),
         shutdown: shutdown.clone(),
     });
     let starting = server.clone();
@@ -102,20 +107,21 @@ pub async fn serve(
         if let Ok(permit) = connections.clone().try_acquire_owned() {
             let server = server.clone();
             shutdown.spawn(async move {
-                if let Err(error) = server.answer(connection).await {
+                if let Err(error) = server.answer(connection, permit).await {
                     (server.options.log)(format_args!("a request has failed: {}", reason(&error)));
                 }
-                drop(permit);
             });
         }
     }
 }
 
 impl UnpackServer {
-    async fn answer(&self, mut mirror: UnixStream) -> Result<()> {
+    async fn answer(&self, mut mirror: UnixStream, permit: OwnedSemaphorePermit) -> Result<()> {
         match receive(&mut mirror).await? {
             UnpackRequest::Layer { id, offset } => self.requested.deliver(id, offset, mirror),
-            UnpackRequest::Image { config } => self.unpack(mirror, config.as_bytes()).await?,
+            UnpackRequest::Image { config } => {
+                self.unpack(mirror, config.as_bytes(), permit).await?
+            }
             UnpackRequest::Ping => {
                 send(&mut mirror, &done(ProgressCounts::default(), None)).await?
             }
@@ -193,8 +199,29 @@ impl UnpackServer {
         Err(combined(errors))
     }
 
-    async fn unpack(&self, mut mirror: UnixStream, config: &[u8]) -> Result<()> {
+    /// The cores below which containerd would be faster, and containerd's process if it is visible.
+    async fn min_cores(&self) -> (f64, Option<i32>) {
+        match containerd_process(&self.options).await {
+            Some(process) if has_own_priority("/".as_ref(), process) => (0.0, Some(process)),
+            process => (self.options.min_cores, process),
+        }
+    }
+
+    async fn unpack(
+        &self,
+        mut mirror: UnixStream,
+        config: &[u8],
+        permit: OwnedSemaphorePermit,
+    ) -> Result<()> {
+        let (min_cores, containerd) = self.min_cores().await;
         let found = async {
+            if min_cores > 0.0 && !spawn_blocking(move || admission::gets_cores(min_cores)).await? {
+                let error = anyhow!(
+                    "the process gets less than {min_cores} CPU cores; {}",
+                    cpu_remedy()
+                );
+                return Err(error.classify(UnpackObstacle::Cpu));
+            }
             let (node, pull, board) = self.find_pull(Digest::sha256(config)).await?;
             let image = PulledImage::find(&node.containerd, config).await;
             Ok((
@@ -224,6 +251,8 @@ impl UnpackServer {
             image,
             board,
             requested: &self.requested,
+            copies: &self.copies,
+            uncopied: Mutex::default(),
             mirror: sender,
             progress: Arc::default(),
             threads: Default::default(),
@@ -231,7 +260,16 @@ impl UnpackServer {
             stop: Default::default(),
         };
         self.lease_owners.lock().insert(job.name.clone());
-        let error = self.supervise(&job, requests, &mut mirror).await.err();
+        let error = self
+            .supervise(
+                &job,
+                requests,
+                &mut mirror,
+                Watchdog::new(min_cores),
+                containerd,
+            )
+            .await
+            .err();
         board.send_modify(|board| board.end(id));
         let counts = job.progress.counts();
         // The mirror may have left.
@@ -245,9 +283,11 @@ impl UnpackServer {
             job.image.layers.len(),
             rest.unwrap_or_default()
         ));
+        drop((mirror, permit));
+        let copied = timeout(MAX_DURATION, job.copy_layers(&self.shutdown)).await;
         let cleaned = timeout(CLEANUP_TIMEOUT, job.clean_up()).await;
         self.lease_owners.lock().remove(&job.name);
-        cleaned?
+        copied?.and(cleaned?)
     }
 
     /// Runs the job, passes its requests and its progress to the mirror, and ends it if it should give up.
@@ -256,16 +296,11 @@ impl UnpackServer {
         job: &ImageJob<'_>,
         mut requests: mpsc::Receiver<UnpackEvent>,
         mirror: &mut UnixStream,
+        mut watchdog: Watchdog,
+        containerd: Option<i32>,
     ) -> Result<()> {
         let mut running = timeout(MAX_DURATION, job.run()).boxed();
-        let containerd = job.node.containerd_process().await;
-        let is_as_starved = containerd.is_some_and(|it| has_own_priority("/".as_ref(), it));
-        let min_cores = if is_as_starved {
-            0.0
-        } else {
-            self.options.min_cores
-        };
-        let (mut watchdog, mut why_stopped) = (Watchdog::new(min_cores), None);
+        let mut why_stopped = None;
         let (mut threads, mut containerd) = (
             ThreadSampler::default(),
             containerd.map(ThreadSampler::of_process),

@@ -25,8 +25,8 @@ use rustix::io::Errno;
 
 use crate::archive::{TarEntry, TarKind, TarReader};
 
-const WHITEOUT: &[u8] = b".wh.";
-const OPAQUE: &[u8] = b".wh..opq";
+pub(crate) const WHITEOUT: &[u8] = b".wh.";
+pub(crate) const OPAQUE: &[u8] = b".wh..opq";
 /// containerd never sets these extended attributes, with which overlayfs is controlled.
 const TRUSTED: &[u8] = b"trusted.";
 /// With the snapshot's own path, a name must fit into 4,096 bytes.
@@ -94,13 +94,8 @@ impl LayerTree {
         Ok(tree)
     }
 
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Replaces the empty directory of a new snapshot, after [`Self::inherit`]. With `syncs`, that change survives a power
-    /// cut. The files themselves need a sync of their own.
-    pub(crate) fn install(&self, target: &Path, syncs: bool) -> Result<()> {
+    /// Replaces the empty directory of a new snapshot, after [`Self::inherit`].
+    pub(crate) fn install(&self, target: &Path) -> Result<()> {
         let (own, wanted) = (fs::fstat(&self.root)?, fs::stat(target)?);
         ensure!(
             own.st_uid == wanted.st_uid,
@@ -108,14 +103,7 @@ impl LayerTree {
         );
         fs::fchown(&self.root, None, Some(Gid::from_raw(wanted.st_gid)))?;
         fs::fchmod(&self.root, Mode::from_raw_mode(wanted.st_mode))?;
-        fs::rename(&self.path, target).context("cannot move the files into their snapshot")?;
-        if syncs {
-            // The third is the directory of all snapshots, in which containerd has just named this one.
-            for directory in target.ancestors().take(3) {
-                File::open(directory)?.sync_all()?;
-            }
-        }
-        Ok(())
+        fs::rename(&self.path, target).context("cannot move the files into their snapshot")
     }
 
     fn add(&mut self, entry: &TarEntry, reader: &mut TarReader<impl BufRead>) -> Result<()> {
@@ -141,7 +129,14 @@ impl LayerTree {
             TarKind::File => {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let file = self.replace(&name, || fs::openat(root, &name, flags, mode))?;
-                reader.copy_content(&mut File::from(file))?;
+                let mut file = File::from(file);
+                reader.copy_content(&mut file)?;
+                // Most files need no more, and this looks up no name.
+                if entry.extended_attributes.is_empty()
+                    && has_owner_and_mode(&fs::fstat(&file)?, entry)
+                {
+                    return Ok(fs::futimens(&file, &times(entry))?);
+                }
             }
             TarKind::Directory => {
                 if !self.has_directory(&name) {
@@ -290,9 +285,10 @@ impl LayerTree {
     fn set_metadata(&self, name: &Path, entry: &TarEntry) -> Result<()> {
         let found = fs::statat(&self.root, name, NO_FOLLOW)?;
         let kind = FileType::from_raw_mode(found.st_mode);
-        let is_right = (found.st_uid, found.st_gid, found.st_mode & 0o7777)
-            == (entry.user, entry.group, entry.mode);
-        if !is_right || entry.kind == TarKind::HardLink || !entry.extended_attributes.is_empty() {
+        if !has_owner_and_mode(&found, entry)
+            || entry.kind == TarKind::HardLink
+            || !entry.extended_attributes.is_empty()
+        {
             self.set_owner(name, entry.user, entry.group)?;
             for (key, value) in entry
                 .extended_attributes
@@ -320,7 +316,7 @@ impl LayerTree {
 }
 
 /// The name below the root, which itself has an empty name.
-fn relative(name: &[u8]) -> Result<PathBuf> {
+pub(crate) fn relative(name: &[u8]) -> Result<PathBuf> {
     ensure!(
         name.len() <= MAX_NAME,
         "the name is longer than {MAX_NAME} bytes"
@@ -334,6 +330,10 @@ fn relative(name: &[u8]) -> Result<PathBuf> {
         }
     }
     Ok(path)
+}
+
+fn has_owner_and_mode(found: &fs::Stat, entry: &TarEntry) -> bool {
+    (found.st_uid, found.st_gid, found.st_mode & 0o7777) == (entry.user, entry.group, entry.mode)
 }
 
 fn times(entry: &TarEntry) -> Timestamps {

@@ -2,6 +2,7 @@
 
 mod archives;
 mod equality;
+mod erofs;
 mod histories;
 mod node;
 mod power_cut;
@@ -20,7 +21,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::{darner, wait};
 use darner_mock::{InjectedFault, InjectionRule, RegistryContent};
 use darner_proto::pulls::FastUnpack;
-use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, send};
+use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, receive_file, send};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -148,14 +149,8 @@ fn layers_that_containerd_has_are_not_fetched_again() {
         upstream.throttle(SLOW);
         let (first, second, ()) =
             tokio::try_join!(node.pull(&images[0]), node.pull(&images[1]), async {
-                wait::until("both pulls", async || {
-                    images
-                        .iter()
-                        .all(|it| node.containerd.blob_file(&it.blobs[1]).exists())
-                        .then_some(())
-                })
-                .await?;
-                node.wait_for_ingests(1).await?;
+                // The base, and the two layers that wait for it.
+                node.wait_for_ingests(3).await?;
                 upstream.throttle(None);
                 Ok(())
             })?;
@@ -166,35 +161,51 @@ fn layers_that_containerd_has_are_not_fetched_again() {
 
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
-fn a_containerd_that_discards_layers_has_a_compressed_copy_only_during_the_pull() {
-    on_each_release("unpack_discard", async |scene, release| {
-        let content = RegistryContent::default();
-        let upstream = TestUpstream::serving(scene, &content).await?;
-        let node = UnpackingNode::start(
-            scene,
-            &upstream,
-            release,
-            "containerd.discard_unpacked_layers = true",
-        )
-        .await?;
-        let image = slow_image(&content, "a");
-        upstream.throttle(SLOW);
-        let (record, ()) = tokio::try_join!(node.pull(&image), async {
-            node.wait_for_ingests(1).await?;
-            upstream.throttle(None);
-            Ok(())
-        })?;
-        check(record, 1, "")?;
-        let copy = node.containerd.blob_file(&image.blobs[0]);
-        // If a pull ends while containerd collects garbage, containerd collects again only after its next write. On a node,
-        // that is the creation of the container.
-        wait::until("the removal of the copy", async || {
-            let write = "namespaces label k8s.io written=yes";
-            ctr(&node.containerd, write).await.ok()?;
-            (!copy.exists()).then_some(())
-        })
-        .await
-    });
+fn containerd_gets_its_copy_when_no_image_is_being_unpacked_and_never_if_it_discards_layers() {
+    for discards in [false, true] {
+        on_each_release(
+            &format!("unpack_copy_{discards}"),
+            async |scene, release| {
+                let content = RegistryContent::default();
+                let upstream = TestUpstream::serving(scene, &content).await?;
+                let settings = format!("containerd.discard_unpacked_layers = {discards}");
+                let node = UnpackingNode::start(scene, &upstream, release, &settings).await?;
+                let (image, stalled) = (image(&content, &["a"]), slow_image(&content, "stalled"));
+                upstream.rule(InjectionRule::new(
+                    stalled.blobs[0].digest.to_string(),
+                    InjectedFault::Stall(1),
+                ));
+                let copy = node.containerd.blob_file(&image.blobs[0]);
+                let beside_it = async {
+                    node.wait_for_ingests(1).await?;
+                    check(node.pull(&image).await?, 1, "")?;
+                    wait::until("the copy's beginning", async || {
+                        let ingests = ctr(&node.containerd, "content active").await.ok()?;
+                        (discards || ingests.contains("-copy1")).then_some(())
+                    })
+                    .await?;
+                    ensure!(!copy.exists(), "the copy has not waited");
+                    Ok(())
+                };
+                tokio::select! {
+                    ended = node.pull(&stalled) => bail!("{ended:?}"),
+                    result = beside_it => result?,
+                }
+                node.wait_until_clean().await?;
+                let export = format!(
+                    "images export {} {}",
+                    scene.path("export").display(),
+                    image.reference(NAME)
+                );
+                let exported = ctr(&node.containerd, &export).await;
+                ensure!(
+                    exported.is_ok() != discards && copy.exists() != discards,
+                    "{exported:?}"
+                );
+                Ok(())
+            },
+        );
+    }
 }
 
 #[test]
@@ -234,8 +245,7 @@ fn an_unsuitable_containerd_unpacks_itself_and_health_says_why() {
             node.wait_for_finding(reason).await?;
             let health: serde_json::Value =
                 serde_json::from_str(&node.mirror.admin("/readyz").await?.1)?;
-            let is_note = health["notes"].to_string().contains(reason);
-            ensure!(is_note != reason.contains("max_concurrent"), "{health}");
+            ensure!(health["notes"].to_string().contains(reason), "{health}");
             Ok(())
         });
     }
@@ -375,22 +385,15 @@ fn a_download_outlasts_a_crash_of_containerd_and_a_stop_of_darner() {
         ensure!(killed.is_ok() && failed.is_err(), "{killed:?}, {failed:?}");
         let node = node.restart_containerd().await?;
         check(node.pull(&cut).await?, 1, "")?;
-        let served = node
-            .mirror
-            .metrics()
-            .await?
-            .sum("darner_served_bytes_total", "");
-        ensure!(
-            served < cut.bytes() as f64 * 1.3,
-            "the mirror has sent {served} bytes"
-        );
+        let copies = upstream.request_log().ratio(&cut);
+        ensure!(copies < 1.05, "{}", upstream.request_log().describe());
+        node.wait_until_clean().await?;
         let labels = ctr(
             &node.containerd,
             &format!("content ls digest=={}", cut.blobs[0].digest),
         )
         .await?;
         ensure!(labels.contains("containerd.io/uncompressed="), "{labels}");
-        node.wait_until_clean().await?;
 
         // containerd has no other source than the mirror.
         upstream.throttle(SLOW);
@@ -530,11 +533,16 @@ async fn offer(node: &UnpackingNode, config: &str, layer: &[u8]) -> Result<Strin
     .await?;
     loop {
         match receive(&mut connection).await? {
-            UnpackEvent::Fetch { id, .. } => {
-                connect(UnpackRequest::Layer { id, offset: 0 })
-                    .await?
-                    .write_all(layer)
-                    .await?
+            UnpackEvent::Fetch { id, lent_size, .. } => {
+                let mut connection = connect(UnpackRequest::Layer { id, offset: 0 }).await?;
+                if lent_size.is_some() {
+                    let file = receive_file(&connection).await?;
+                    ensure!(
+                        file.is_some_and(|it| it.set_len(0).is_err()),
+                        "the lent file is missing or writable"
+                    );
+                }
+                connection.write_all(layer).await?
             }
             UnpackEvent::Progress { .. } => {}
             UnpackEvent::Done { reason, .. } => return Ok(reason.unwrap_or_default()),

@@ -13,10 +13,11 @@ const MIN_STARVED: usize = 3;
 pub(super) struct RecentAttempts(VecDeque<bool>);
 
 impl RecentAttempts {
-    /// An image whose layers the node has, or that the process has not looked at, is no attempt.
+    /// An image whose layers the node has is no attempt. A starved process may give up before it has counted the layers.
     pub(super) fn add(&mut self, counts: Option<LayerCounts>, obstacle: UnpackObstacle) {
-        if counts.is_some_and(|it| it.unpacked + it.left > 0) {
-            self.0.push_front(obstacle == UnpackObstacle::Cpu);
+        let is_starved = obstacle == UnpackObstacle::Cpu;
+        if counts.map_or(is_starved, |it| it.unpacked + it.left > 0) {
+            self.0.push_front(is_starved);
             self.0.truncate(KEPT);
         }
     }

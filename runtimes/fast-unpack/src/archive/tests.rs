@@ -25,7 +25,7 @@ pub(crate) fn entry(kind: EntryType, name: &str, target: &str) -> Vec<u8> {
 }
 
 /// Lets changed headers get past the first check.
-fn with_checksums(archive: &[u8]) -> Vec<u8> {
+pub(crate) fn with_checksums(archive: &[u8]) -> Vec<u8> {
     let mut archive = archive.to_vec();
     for block in archive
         .as_chunks_mut::<BLOCK>()

@@ -16,7 +16,7 @@ use super::messages::{
     AddResourceRequest, CreateLeaseRequest, DeleteLeaseRequest, LeaseList, ListedLease, OneText,
     Resource, ResourceList,
 };
-use super::{ContainerdClient, Labels, SNAPSHOTTER, failed, unless};
+use super::{ContainerdClient, Labels, failed, unless};
 
 const LEASES: &str = "containerd.services.leases.v1.Leases";
 const EXPIRY: &str = "containerd.io/gc.expire";
@@ -95,7 +95,7 @@ impl ContainerdClient {
                 .to_owned(),
             resource: Resource {
                 id: chain_id.to_string(),
-                kind: format!("snapshots/{SNAPSHOTTER}"),
+                kind: format!("snapshots/{}", self.snapshotter.name()),
             },
         };
         self.call(LEASES, "AddResource", request)
@@ -103,7 +103,7 @@ impl ContainerdClient {
             .map_err(failed)
     }
 
-    fn with_lease(&self, id: &str) -> Result<Self> {
+    pub(crate) fn with_lease(&self, id: &str) -> Result<Self> {
         Ok(Self {
             lease: Some(id.parse()?),
             ..self.clone()

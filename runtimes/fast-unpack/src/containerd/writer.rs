@@ -104,6 +104,13 @@ impl ContentWriter {
         unless(Code::AlreadyExists, committed).map(drop)
     }
 
+    /// Unlocks the ingest. containerd would log an error if the call were merely dropped.
+    pub(crate) async fn close(mut self) -> Result<()> {
+        drop(self.requests);
+        while self.responses.message().await.map_err(failed)?.is_some() {}
+        Ok(())
+    }
+
     /// Removes the ingest, since a pull that continued it would fail.
     pub(crate) async fn discard(&mut self) -> Result<()> {
         let request = OneText {

@@ -78,7 +78,7 @@ fn a_directory_without_an_entry_gets_the_mode_of_the_nearest_lower_layer() {
     )
     .unwrap();
     tree.inherit(&[path("near"), path("far")]).unwrap();
-    tree.install(&path("snapshot"), true).unwrap();
+    tree.install(&path("snapshot")).unwrap();
     let modes = ["a", "a/b", "a/b/c", "a/b/c/f"]
         .map(|name| path("snapshot").join(name).metadata().unwrap().mode() & 0o7777);
     assert_eq!(modes, [0o700, 0o1777, 0o755, 0o750]);
@@ -113,7 +113,7 @@ fn nothing_goes_through_a_link_with_dots_after_a_name() {
     let extract = |name: &str, archive: &[u8]| {
         LayerTree::extract(archive, place.path().join(name), LayerPosition::Upper)
     };
-    let lower = [extract("lower", &links).unwrap().path().to_owned()];
+    let lower = [extract("lower", &links).unwrap().path];
     for (number, name) in ["conf/passwd", "conf/.wh.passwd"].into_iter().enumerate() {
         let file = entry(Regular, name, "");
         let own = extract(&format!("own-{number}"), &[&links[..], &file].concat());

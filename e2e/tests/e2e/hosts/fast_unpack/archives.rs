@@ -1,5 +1,6 @@
 //! Seeded random layers. Their names come from a small set, so that entries and layers often meet.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
 use anyhow::Result;
@@ -31,6 +32,8 @@ pub(super) struct LayerDice {
     /// Whether to add entries that builders do not write, and that containerd may refuse too.
     is_unusual: bool,
     is_base: bool,
+    /// Set for erofs, whose layers mostly have an entry for each directory: those that have one so far.
+    listed: Option<BTreeSet<String>>,
     /// Decides on links with `..` after another link.
     dots: std::vec::IntoIter<u8>,
 }
@@ -41,8 +44,37 @@ impl LayerDice {
             bytes: noise(seed, 1 << 14).into_iter(),
             is_unusual: seed.is_multiple_of(2),
             is_base: true,
+            listed: None,
             dots: noise(!seed, 16).into_iter(),
         }
+    }
+
+    pub(super) fn for_erofs(seed: u64) -> Self {
+        Self {
+            listed: Some(BTreeSet::new()),
+            ..Self::new(seed)
+        }
+    }
+
+    /// Whether to leave out, most of the time, what `mkfs.erofs` refuses or Darner leaves to it.
+    fn spares_erofs(&mut self) -> bool {
+        self.listed.is_some() && !(self.is_unusual && self.bytes.next() < Some(12))
+    }
+
+    fn list_parents(&mut self, builder: &mut Builder<Vec<u8>>, name: &str) -> Result<()> {
+        for (end, _) in name.match_indices('/') {
+            let parent = &name[..=end];
+            if self.spares_erofs()
+                && self
+                    .listed
+                    .as_mut()
+                    .is_some_and(|it| it.insert(parent.to_owned()))
+            {
+                builder.append_pax_extensions([("path", parent.as_bytes())])?;
+                append(builder, plain_header("parent"), EntryType::Directory, b"")?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn layer(&mut self) -> Result<GeneratedLayer> {
@@ -50,31 +82,41 @@ impl LayerDice {
         if let name @ ("pax_global_header" | "/a/GlobalHead.1") =
             self.pick(&["", "", "pax_global_header", "/a/GlobalHead.1"])
         {
+            let records: &[u8] = if self.spares_erofs() {
+                b"13 comment=a\n"
+            } else {
+                b"11 uid=777\n"
+            };
             append(
                 &mut builder,
                 plain_header(name),
                 EntryType::XGlobalHeader,
-                b"11 uid=777\n",
+                records,
             )?;
         }
+        self.listed.iter_mut().for_each(BTreeSet::clear);
         // Names that begin with `l` lead through a link of this layer, or of one below.
         for name in ["l", "b/l"] {
             if let target @ [_, ..] = self
                 .pick(&["", "", "", "a", "/b", "../a/b", "./new", "/b/l"])
                 .as_bytes()
+                && !self.spares_erofs()
             {
                 let mut header = plain_header(name);
                 header.set_link_name_literal(target)?;
                 append(&mut builder, header, EntryType::Symlink, b"")?;
             }
         }
-        self.add_dots_after_link(&mut builder)?;
+        if !self.spares_erofs() {
+            self.add_dots_after_link(&mut builder)?;
+        }
         for _ in 0..self.pick(&[1, 4, 10, 25]) {
             self.add_entry(&mut builder, &mut names)?;
         }
         self.is_base = false;
         let mut tar = builder.get_ref().clone();
         match self.pick(&[0, 512, 1024, 10240, usize::MAX]) {
+            usize::MAX if self.spares_erofs() => {}
             usize::MAX => {
                 // Some builders do not pad the last file.
                 append(
@@ -141,6 +183,8 @@ impl LayerDice {
         for _ in 0..self.pick(&[0, 1, 1, 2, 3]) {
             name = name + self.usually(&["a", "a", "b", "l", &long], &["f", "..", ".", ""]) + "/";
         }
+        self.list_parents(builder, &name)?;
+        let is_in_root = name.len() <= 2 && name != "a/" && name != "b/";
         let kinds = [
             Link, Regular, Regular, Regular, Regular, Directory, Directory, Directory, Symlink,
             Char, Block, Fifo,
@@ -148,11 +192,12 @@ impl LayerDice {
         let kind = self.pick(&kinds[usize::from(names.is_empty())..]);
         let whiteout = format!(".wh.{}", builder.get_ref().len());
         // Darner leaves most base layers with this whiteout to containerd, and then all layers above.
-        let opaque = if self.is_base && self.bytes.next() > Some(30) {
-            "g"
-        } else {
-            ".wh..wh..opq"
-        };
+        let opaque =
+            if self.is_base && self.bytes.next() > Some(30) || is_in_root && self.spares_erofs() {
+                "g"
+            } else {
+                ".wh..wh..opq"
+            };
         name += match kind {
             Directory => self.usually(&["a/", "b", "."], &["f"]),
             Regular => self.usually(
@@ -173,6 +218,11 @@ impl LayerDice {
         let mut header = self.pick(&[Header::new_gnu(), Header::new_ustar()]);
         let mut records =
             Vec::from_iter((0..self.pick(&[0, 0, 1, 3])).map(|_| self.pick(&RECORDS)));
+        records.retain(|(key, value)| {
+            let is_refused =
+                key.contains("trusted") || key.contains("example") || value.starts_with(b"-");
+            !(is_refused && self.spares_erofs())
+        });
         let acl = self.usually(
             &[""],
             &[
@@ -200,7 +250,7 @@ impl LayerDice {
         header.set_uid(self.pick(&[0, 0, 1000, 1 << 30]));
         header.set_gid(self.pick(&[0, 0, 50]));
         header.set_mtime(self.pick(&[0, 1_000_000_000, 1_600_000_000]));
-        if self.bytes.next() < Some(10) {
+        if self.bytes.next() < Some(10) && !self.spares_erofs() {
             // A second before 1970.
             header.as_old_mut().mtime = [0xff; 12];
         }
@@ -219,6 +269,8 @@ fn plain_header(name: &str) -> Header {
     let mut header = Header::new_ustar();
     header.as_mut_bytes()[..name.len()].copy_from_slice(name.as_bytes());
     header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
     header
 }
 

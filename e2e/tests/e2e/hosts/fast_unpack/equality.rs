@@ -20,7 +20,7 @@ use super::on_each_release;
 /// Later times are those of the unpacking itself.
 const LATEST_ARCHIVED_TIME: i64 = 1_600_000_000;
 
-fn describe(path: &Path, name: &Path, lines: &mut BTreeSet<String>) -> Result<()> {
+pub(super) fn describe(path: &Path, name: &Path, lines: &mut BTreeSet<String>) -> Result<()> {
     let about = path.symlink_metadata()?;
     let (mut keys, mut value) = ([0u8; 1024], [0u8; 1024]);
     let length = rustix::fs::llistxattr(path, &mut keys[..])?;
@@ -28,7 +28,12 @@ fn describe(path: &Path, name: &Path, lines: &mut BTreeSet<String>) -> Result<()
         .split(|&byte| byte == 0)
         .filter(|key| !key.is_empty())
     {
-        let length = rustix::fs::lgetxattr(path, key, &mut value[..])?;
+        // Linux shows no value of a user's attribute on a link or a device, although EROFS stores it.
+        let length = match rustix::fs::lgetxattr(path, key, &mut value[..]) {
+            Err(rustix::io::Errno::NODATA) if !about.is_file() && !about.is_dir() => 0,
+            length => length?,
+        };
+
         lines.insert(format!(
             "{name:?} {}={}",
             key.escape_ascii(),
@@ -160,11 +165,11 @@ fn random_images_are_unpacked_as_containerd_unpacks_them() {
                 unpacked >= 30,
                 "only {unpacked} of 120 layers were compared"
             );
+            node.wait_until_clean().await?;
             check_equal(
                 &labels(&node.containerd, &blobs).await?,
                 &labels(&plain, &blobs).await?,
-            )?;
-            node.wait_until_clean().await
+            )
         });
     }
 }

@@ -107,14 +107,18 @@ impl History {
         upstream.throttle(Some(LINK_BYTES_PER_SECOND));
 
         let (root, peak) = (node.containerd.root().to_owned(), Cell::new(0));
+        let unpacker = Cell::new(node.unpacker.id());
         let measuring = async {
             loop {
-                peak.set(peak.get().max(disk_usage(&root)));
+                peak.set(
+                    peak.get()
+                        .max(disk_usage(&root) + unnamed_bytes(unpacker.get())),
+                );
                 sleep(Duration::from_millis(50)).await;
             }
         };
         let node = tokio::select! {
-            node = self.pull_all(scene, node, &upstream, &images, is_on) => node?,
+            node = self.pull_all(scene, node, &upstream, &images, is_on, &unpacker) => node?,
             never = measuring => never,
         };
         let mut outcome = HistoryOutcome {
@@ -144,6 +148,7 @@ impl History {
         upstream: &TestUpstream,
         images: &[(Duration, TestImage)],
         is_on: bool,
+        unpacker_id: &Cell<u32>,
     ) -> Result<UnpackingNode> {
         let (mut disturbances, mut rounds) = (self.disturbances.iter(), 0);
         let mut has_restarted = false;
@@ -172,9 +177,9 @@ impl History {
                             let content =
                                 containerd.root().join("io.containerd.content.v1.content");
                             wait::until_true("containerd to catch up", || {
-                                let lead = sent_bytes(upstream, images)
-                                    .0
-                                    .saturating_sub(disk_usage(&content));
+                                let lead = sent_bytes(upstream, images).0.saturating_sub(
+                                    disk_usage(&content) + unnamed_bytes(unpacker_id.get()),
+                                );
                                 !has_restarted || lead < MIB as u64
                             })
                             .await?;
@@ -195,6 +200,7 @@ impl History {
                                 containerd,
                             )
                             .await?;
+                            unpacker_id.set(unpacker.id());
                         }
                         Disturbance::UnpackerIsKilled => {}
                         Disturbance::ContainerdIsKilled => {
@@ -233,6 +239,19 @@ fn sent_bytes(upstream: &TestUpstream, images: &[(Duration, TestImage)]) -> (u64
         sent,
         sent as f64 / blobs.iter().map(|(_, size)| *size as f64).sum::<f64>(),
     )
+}
+
+/// The files in which the process keeps layers until containerd has its copies.
+fn unnamed_bytes(process: u32) -> u64 {
+    let descriptors = std::fs::read_dir(format!("/proc/{process}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let files = descriptors
+        .filter_map(|it| std::fs::metadata(it.path()).ok())
+        .filter(|it| it.is_file() && it.nlink() == 0);
+    let sizes = BTreeSet::from_iter(files.map(|it| (it.ino(), it.len())));
+    sizes.iter().map(|(_, size)| size).sum()
 }
 
 /// A file that moves during the walk counts once.
@@ -282,9 +301,12 @@ fn disturbed_pulls_give_the_same_files_and_cost_no_more_than_without_the_option(
         }) else {
             return;
         };
+        // One layer at a time is on the disk twice, while containerd gets its copy.
+        let layers = history.images.iter().flat_map(|(_, layers)| layers);
+        let copied = layers.map(|(_, size)| *size as u64).max().unwrap_or(0);
         let ratios = [
             on.registry_bytes as f64 / off.registry_bytes as f64,
-            on.disk_peak as f64 / off.disk_peak as f64,
+            on.disk_peak as f64 / (off.disk_peak + copied) as f64,
         ];
         println!(
             "{release:?}, seed {seed}: bytes and disk {ratios:.2?}, {:.2?}",

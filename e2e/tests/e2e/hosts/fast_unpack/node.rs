@@ -36,6 +36,11 @@ pub(super) async fn start_containerd(
         .as_table_mut()
         .context("no CRI")?;
     plugin.extend(format!("registry.config_path = '/etc/containerd/certs.d'\ncontainerd.runtimes.runc.runtime_type = 'io.containerd.runc.v2'\n{cri}").parse::<toml::Table>()?);
+    if cri.contains("erofs") {
+        let differs = "'io.containerd.service.v1.diff-service'.default = ['erofs', 'walking']";
+        let plugins = settings["plugins"].as_table_mut().context("no plugins")?;
+        plugins.extend(differs.parse::<toml::Table>()?);
+    }
     fs::write(host.etc().join("config.toml"), settings.to_string())?;
     let containerd = host.start().await?;
     Ok((host, containerd))
@@ -171,7 +176,16 @@ impl UnpackingNode {
         for list in ["leases ls", "snapshots ls"] {
             self.wait_for_lines(list, "darner-fast-unpack", 0).await?;
         }
-        self.wait_for_ingests(0).await
+        // After a crash of containerd, the lease of its dead pull keeps an empty ingest until it expires.
+        wait::until("no ingest with bytes", async || {
+            let ingests = ctr(&self.containerd, "content active").await.ok()?;
+            let mut sizes = ingests
+                .lines()
+                .skip(1)
+                .map(|it| it.split_whitespace().nth(1));
+            sizes.all(|it| it == Some("0B")).then_some(())
+        })
+        .await
     }
 
     /// Checks the layers that the mirror has counted as unpacked, and as left to containerd for `reason`.

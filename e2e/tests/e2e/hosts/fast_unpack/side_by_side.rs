@@ -77,7 +77,7 @@ fn a_base_that_containerd_unpacks_for_another_pull_is_not_unpacked_again() {
                 })
                 .await
             };
-            let staged_base = || {
+            let is_staged = |directory: &str| {
                 let snapshots = node
                     .containerd
                     .root()
@@ -87,7 +87,7 @@ fn a_base_that_containerd_unpacks_for_another_pull_is_not_unpacked_again() {
                     .into_iter()
                     .flatten()
                     .flatten()
-                    .any(|it| it.path().join("fs/1").exists())
+                    .any(|it| it.path().join(directory).exists())
             };
             upstream.throttle(SLOW);
             let (record, _, ()) = tokio::try_join!(
@@ -96,18 +96,17 @@ fn a_base_that_containerd_unpacks_for_another_pull_is_not_unpacked_again() {
                     node.pull(&ours).await
                 },
                 async {
-                    wait::until_true("the staged base", || containerd_is_first || staged_base())
-                        .await?;
+                    wait::until_true("the staged base", || {
+                        containerd_is_first || is_staged("fs/1")
+                    })
+                    .await?;
                     node.containerd.pull(&theirs.reference("direct.test")).await
                 },
                 async {
                     has_snapshot("extract-").await?;
                     has_snapshot("-staging").await?;
-                    wait::until_true("the upper layer", || {
-                        node.containerd.blob_file(&ours.blobs[1]).exists()
-                    })
-                    .await?;
-                    wait::until_true("no staged base", || !staged_base()).await?;
+                    wait::until_true("the upper layer", || is_staged("fs/2")).await?;
+                    wait::until_true("no staged base", || !is_staged("fs/1")).await?;
                     upstream.throttle(None);
                     Ok(())
                 }

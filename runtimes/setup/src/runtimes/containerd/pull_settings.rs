@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::CONFIG;
-use super::settings::{ContainerdSettings, DEFAULT_DOWNLOAD_SLOTS, DOWNLOAD_SLOTS};
+use super::settings::{ContainerdSettings, DEFAULT_DOWNLOAD_SLOTS, DOWNLOAD_SLOTS, EROFS_KEYS};
 use crate::certs_dir::node_config;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::runtimes::docker;
@@ -21,12 +21,15 @@ const MANAGED_CONFIG: &str = "containerd.toml";
 /// Without a config file, one slot for fast unpacking and a free one are assumed.
 const UNKNOWN_DOWNLOAD_SLOTS: usize = 2;
 
+/// Changes only the order of a layer's blocks. containerd's manual recommends it.
+const HARMLESS_MKFS_OPTION: &str = "--sort=none";
+
 /// What containerd's API reports.
 #[derive(Debug, Clone, Copy)]
 pub struct RunningContainerd<'a> {
     pub version: &'a str,
     pub socket: &'a Path,
-    /// The directory of the overlayfs snapshotter.
+    /// The directory of the snapshotter, whose name is its extension.
     pub snapshotter_root: &'a Path,
 }
 
@@ -59,6 +62,38 @@ impl ContainerdPullSettings {
             },
             syncs: confirmed.is_none_or(asks_for_sync),
         }
+    }
+
+    /// Checks what only the files say about the CRI's snapshots.
+    ///
+    /// # Errors
+    /// A handler has another snapshotter, or containerd's EROFS files may not be plain ones.
+    pub fn check_snapshots(
+        host: &HostRoot,
+        named: Option<&Path>,
+        running: RunningContainerd<'_>,
+    ) -> Result<(), String> {
+        let snapshotter = running.snapshotter_root.extension().unwrap_or_default();
+        let files = read(host, named.unwrap_or_else(|| node_config(host)))
+            .filter(|it| !it.is_cri_disabled());
+        let platforms = files.iter().flat_map(|it| values(it, "runtime_platforms"));
+        for (handler, platform) in platforms.filter_map(Value::as_table).flatten() {
+            let other = platform.get("snapshotter").and_then(Value::as_str);
+            if let Some(other) = other.filter(|it| !it.is_empty() && snapshotter != *it) {
+                return Err(format!(
+                    "the runtime handler {handler} uses the snapshotter {other}"
+                ));
+            }
+        }
+        if snapshotter != "erofs" {
+            return Ok(());
+        }
+        let files = files
+            .filter(|it| named.is_some() || running.has(it))
+            .ok_or("containerd uses the erofs snapshotter, and its config file cannot be read")?;
+        unusual_erofs_setting(&files).map_or(Ok(()), |key| {
+            Err(format!("containerd uses the erofs snapshotter with {key}"))
+        })
     }
 
     /// For pulls by Docker.
@@ -103,10 +138,17 @@ impl RunningContainerd<'_> {
 /// running containerd decides.
 pub(crate) fn allows_fast_unpack(host: &HostRoot) -> bool {
     read(host, node_config(host)).is_some_and(|files| {
-        let is_overlay = |name: &&Value| matches!(name.as_str(), None | Some("" | "overlayfs"));
+        let all_are = |snapshotter| {
+            let names = values(&files, "snapshotter")
+                .into_iter()
+                .filter_map(Value::as_str);
+            names
+                .filter(|it| !it.is_empty())
+                .all(|it| it == snapshotter)
+        };
         !files.is_cri_disabled()
             && !is_set(&files, "enable_selinux")
-            && values(&files, "snapshotter").iter().all(is_overlay)
+            && (all_are("overlayfs") || all_are("erofs") && unusual_erofs_setting(&files).is_none())
             && lowest_slots(&files) > 1
     })
 }
@@ -131,6 +173,21 @@ fn read(host: &HostRoot, config: &Path) -> Option<ContainerdSettings> {
         Ok(text)
     });
     files.ok().filter(|_| is_complete.get())
+}
+
+/// The first of [`EROFS_KEYS`] that has an effect on a layer's file.
+fn unusual_erofs_setting(files: &ContainerdSettings) -> Option<&'static str> {
+    let has_effect = |value: &&Value| match value {
+        Value::Boolean(is_on) => *is_on,
+        Value::String(text) => !["", "0", "auto", "off"].contains(&text.as_str()),
+        Value::Array(items) => items
+            .iter()
+            .any(|it| it.as_str() != Some(HARMLESS_MKFS_OPTION)),
+        _ => true,
+    };
+    EROFS_KEYS
+        .into_iter()
+        .find(|key| values(files, key).iter().any(has_effect))
 }
 
 /// The CRI has the first key, and the diff service the second.

@@ -33,6 +33,15 @@ const OF_BARE: &edit::Path = &["plugins", BARE, "registry"];
 const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
 const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
 /// Makes containerd remove a layer from its content store once it is unpacked.
+/// The settings of the erofs snapshotter and differ that change a layer's file, or its place.
+pub(super) const EROFS_KEYS: [&str; 6] = [
+    "default_size",
+    "dmverity_mode",
+    "enable_dmverity",
+    "enable_tar_index",
+    "layer_content_caches",
+    "mkfs_options",
+];
 pub(crate) const DISCARD: &str = "discard_unpacked_layers";
 const LOCAL_PULL: &str = "use_local_image_pull";
 const DISCARD_OF_BARE: &edit::Path = &["plugins", BARE, "containerd"];
@@ -525,6 +534,7 @@ pub(crate) fn redacted_config(text: &str) -> Option<String> {
             }
             Value::Boolean(_) | Value::Integer(_) => true,
             _ if matches!((name, key), ("", "root") | ("grpc" | GRPC, "address")) => true,
+            _ if EROFS_KEYS.contains(&key) => true,
             _ => [edit::CONFIG_PATH, "imports", "snapshotter", "type"].contains(&key),
         });
     }

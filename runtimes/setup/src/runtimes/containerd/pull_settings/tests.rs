@@ -116,3 +116,71 @@ fn docker_has_its_own_slots_and_may_have_its_own_containerd() {
     let refused = of_docker(&[(docker::FILE, r#"{"storage-driver": "stargz"}"#)]);
     assert!(refused.unwrap_err().contains("stargz"));
 }
+
+#[test]
+fn erofs_needs_a_readable_file_without_unusual_settings_or_other_snapshotters() {
+    let differ = |line: &str| {
+        own(&format!(
+            "[plugins.'io.containerd.differ.v1.erofs']\n{line}"
+        ))
+    };
+    let snapshots = |line: &str| {
+        own(&format!(
+            "[plugins.'io.containerd.snapshotter.v1.erofs']\n{line}"
+        ))
+    };
+    let handler = |name: &str| {
+        own(&format!(
+            "{IMAGES}\nruntime_platforms.kata.snapshotter = '{name}'"
+        ))
+    };
+    for (snapshotter, config, refusal) in [
+        (
+            "erofs",
+            differ("mkfs_options = ['--sort=none']\nenable_tar_index = false"),
+            "",
+        ),
+        (
+            "erofs",
+            snapshots("dmverity_mode = 'auto'\nenable_fsverity = true"),
+            "",
+        ),
+        ("erofs", handler("erofs"), ""),
+        (
+            "erofs",
+            differ("mkfs_options = ['--sort=none', '-T0']"),
+            "mkfs_options",
+        ),
+        (
+            "erofs",
+            differ("enable_tar_index = true"),
+            "enable_tar_index",
+        ),
+        ("erofs", differ("enable_dmverity = true"), "enable_dmverity"),
+        ("erofs", snapshots("dmverity_mode = 'on'"), "dmverity_mode"),
+        ("erofs", snapshots("default_size = '20GiB'"), "default_size"),
+        ("erofs", handler("overlayfs"), "handler kata"),
+        ("erofs", "version = 3".to_owned(), "cannot be read"),
+        ("overlayfs", "version = 3".to_owned(), ""),
+        ("overlayfs", differ("enable_tar_index = true"), ""),
+        ("overlayfs", handler("erofs"), "handler kata"),
+    ] {
+        let root = format!("/data/root/io.containerd.snapshotter.v1.{snapshotter}");
+        let running = RunningContainerd {
+            snapshotter_root: root.as_ref(),
+            ..running("v2.1.9")
+        };
+        for config in [redacted_config(&config).unwrap(), config] {
+            let checked = ContainerdPullSettings::check_snapshots(
+                &host(&[(CONFIG, &config)]).1,
+                None,
+                running,
+            );
+            let error = checked.err().unwrap_or_default();
+            assert!(
+                error.contains(refusal) && error.is_empty() == refusal.is_empty(),
+                "{config}: {error}"
+            );
+        }
+    }
+}
