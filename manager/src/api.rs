@@ -18,6 +18,7 @@ pub(crate) mod client_address;
 mod etag;
 pub(crate) mod extract;
 pub(crate) mod listener;
+pub(crate) mod local_socket;
 mod respond;
 #[cfg(test)]
 pub(crate) mod tests;

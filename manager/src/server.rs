@@ -21,6 +21,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::listener::ApiListener;
+use crate::api::local_socket::LocalSocket;
 use crate::api::tls::{Tls, TlsError, TlsFiles};
 use crate::authority::join_address::JoinAddress;
 use crate::authority::seal::Seal;
@@ -75,6 +76,7 @@ pub struct ManagerInstance {
     colocated: ColocatedRoles,
     rpc: Listener,
     api: Listener,
+    local_socket: Option<LocalSocket>,
     metrics: ManagerMetrics,
     part: HealthPart,
     shutdown: ProcessShutdown,
@@ -243,6 +245,7 @@ impl ManagerInstance {
                 colocated: ColocatedRoles::default(),
                 rpc,
                 api,
+                local_socket: LocalSocket::bind(&settings.data_dir).await,
                 metrics,
                 part,
                 shutdown: shutdown.clone(),
@@ -298,6 +301,7 @@ impl ManagerInstance {
             colocated,
             rpc,
             api,
+            local_socket,
             metrics,
             part,
             shutdown,
@@ -336,7 +340,14 @@ impl ManagerInstance {
             Some(tls) => ApiListener::Tls(tls.listen(api, &shutdown)),
             None => ApiListener::Plain(api),
         };
-        shutdown.spawn(async move { web::serve(api, Api::clone(&served)).await });
+        for listener in [api]
+            .into_iter()
+            .chain(local_socket.map(ApiListener::Local))
+        {
+            // The metrics have only a weak reference.
+            let served = served.clone();
+            shutdown.spawn(async move { web::serve(listener, Api::clone(&served)).await });
+        }
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));

@@ -5,13 +5,14 @@ use std::time::Duration;
 use axum::extract::DefaultBodyLimit;
 use axum::http::{HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::Response;
-use axum::{Router, middleware};
+use axum::{Extension, Router, middleware};
 
 use crate::api::client_address::ApiClientAddress;
 use crate::api::listener::ApiListener;
 use crate::operations::Api;
 use crate::operations::live::MAX_STREAMS;
 use crate::operations::problem::Problem;
+use crate::users::credentials::ApiCredential;
 use crate::{api, console};
 
 #[cfg(test)]
@@ -27,7 +28,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn serve(listener: ApiListener, api: Api) {
     let shutdown = api.shutdown.clone();
     let draining = shutdown.clone();
-    let routes = router(api).into_make_service_with_connect_info::<ApiClientAddress>();
+    let mut routes = router(api);
+    if let ApiListener::Local(_) = listener {
+        routes = routes.layer(Extension(ApiCredential::LocalSocket));
+    }
+    let routes = routes.into_make_service_with_connect_info::<ApiClientAddress>();
     let serving = axum::serve(listener, routes)
         .with_graceful_shutdown(async move { draining.draining().await });
     let drain_deadline = async {

@@ -1,14 +1,16 @@
-//! A client of the manager's API, with the token of `darner login` or of the environment.
+//! A client of the manager's API, with the token of `darner login` or of the environment, or at the manager's local socket.
 
 use std::error::Error;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use darner_api::name::Name;
 use darner_api::page::List;
+use darner_api::users::LOCAL_SOCKET;
 use darner_service::telemetry::certificate_error;
 use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
@@ -61,7 +63,7 @@ pub(crate) enum ClientError {
         cause: reqwest::Error,
     },
     #[error(
-        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN"
+        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN. Root needs no login on the manager's host, nor does kubectl exec in its pod"
     )]
     NoLogin,
     #[error("{0}")]
@@ -182,7 +184,8 @@ impl ManagerApiClient {
         })
     }
 
-    /// A client with the token of the given login file, else of the environment, else of the default login file.
+    /// A client with the token of the given login file, else of the environment, else of the default login file. Without
+    /// any, it uses the socket of a manager on this host.
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
         if file.is_none() && login_variables::are_set() {
             let (manager, token) = login_variables::read().map_err(ClientError::BadToken)?;
@@ -191,13 +194,41 @@ impl ManagerApiClient {
                 ..Self::with_token(&manager, token)?
             });
         }
-        let login = LoginFile::read_private(&login_file(file)?)?;
+        let login = match login_file(file)
+            .map_or(Err(ClientError::NoLogin), |it| LoginFile::read_private(&it))
+        {
+            Err(ClientError::NoLogin) if file.is_none() => return Self::of_local_socket(),
+            login => login?,
+        };
         let mut renewal = format!("run darner login {} --user {}", login.manager, login.user);
         renewal.extend(file.map(|file| format!(" --login-file {}", file.display())));
         Ok(Self {
             renewal,
             ..Self::with_token(&login.manager, login.token)?
         })
+    }
+
+    fn of_local_socket() -> Result<Self, ClientError> {
+        let directories = env_directory("DARNER_DATA_DIR")
+            .into_iter()
+            .chain(default_data_dirs());
+        let socket = directories
+            .map(|it| it.join(LOCAL_SOCKET))
+            .find(|it| UnixStream::connect(it).is_ok());
+        let http = http_clients::for_node()
+            .unix_socket(socket.ok_or(ClientError::NoLogin)?)
+            .timeout(REQUEST_TIMEOUT)
+            .build();
+        Ok(Self {
+            http: http.map_err(ClientError::Http)?,
+            manager: "http://localhost".to_owned(),
+            token: None,
+            renewal: String::new(),
+        })
+    }
+
+    pub(super) fn has_token(&self) -> bool {
+        self.token.is_some()
     }
 
     pub(super) fn manager(&self) -> &str {
@@ -354,6 +385,16 @@ impl LoginFile {
 pub(super) fn env_directory(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os(name).map(PathBuf::from);
     path.filter(|path| path.is_absolute())
+}
+
+/// Those of a user's own processes, and of a service.
+pub(super) fn default_data_dirs() -> impl Iterator<Item = PathBuf> {
+    let home = || Some(env_directory("HOME")?.join(".local/state"));
+    let states = env_directory("XDG_STATE_HOME")
+        .or_else(home)
+        .into_iter()
+        .chain(["/var/lib".into()]);
+    states.map(|state| state.join("darner"))
 }
 
 /// The given path, or else `darner/login.json` in the user's configuration directory.

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::client::{ClientError, LoginFile, ManagerApiClient, login_file, parse_name};
 use super::login_variables::{DEFAULT_MANAGER, parse_token, with_scheme};
 use super::terminal::TerminalMode;
+use super::tokens::TOKENS;
 use super::with_json::WithJson;
 
 /// Thirty days; then users log in again.
@@ -120,6 +121,11 @@ pub(super) async fn create_token(
     client: &ManagerApiClient,
     new: &NewToken,
 ) -> Result<WithJson<MadeToken>, ClientError> {
+    if !client.has_token() {
+        return client
+            .json(client.request(Method::POST, TOKENS.path).json(new))
+            .await;
+    }
     let session =
         CliLoginSession::start(client.manager(), &account_of(client).await?, None).await?;
     session.into_token(&json!(new)).await

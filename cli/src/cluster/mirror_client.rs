@@ -11,7 +11,7 @@ use reqwest::{Method, RequestBuilder, Response, Url};
 use serde::de::DeserializeOwned;
 
 use super::cells::printable;
-use super::client::{ClientError, env_directory};
+use super::client::{ClientError, default_data_dirs, env_directory};
 use crate::http_clients::is_loopback;
 use crate::mirror_connection::{LOCAL_MIRROR, MirrorConnection, parse_mirror};
 
@@ -69,13 +69,7 @@ impl MirrorFlags {
 
 /// The newest token in the default data directories: each start of a mirror writes one.
 fn default_token() -> Option<(String, PathBuf)> {
-    let home = || Some(env_directory("HOME")?.join(".local/state"));
-    let states = env_directory("XDG_STATE_HOME")
-        .or_else(home)
-        .into_iter()
-        .chain(["/var/lib".into()]);
-    let tokens = states.filter_map(|state| {
-        let directory = state.join("darner");
+    let tokens = default_data_dirs().filter_map(|directory| {
         let path = directory.join(TOKEN_FILE);
         let written = fs::metadata(&path).ok()?.modified().ok()?;
         Some((written, (fs::read_to_string(path).ok()?, directory)))

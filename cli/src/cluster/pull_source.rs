@@ -16,10 +16,10 @@ use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::{ClientError, ManagerApiClient, login_file};
+use super::client::{ClientError, ManagerApiClient};
 use super::mirror_client::{MirrorClient, MirrorFlags};
+use super::paths;
 use super::with_json::WithJson;
-use super::{login_variables, paths};
 use crate::run::say;
 
 pub(super) const PULLS: &str = "/api/v1/pulls";
@@ -30,9 +30,9 @@ pub(super) enum PullSource {
 }
 
 impl MirrorFlags {
-    /// The manager, unless a flag names a mirror or the user has never logged in.
+    /// The manager, unless a flag names a mirror or the user has neither a login nor its socket.
     pub(super) fn open(&self, login: Option<&Path>) -> Result<PullSource, ClientError> {
-        if !self.names_a_mirror() && (login_variables::are_set() || login_file(login).is_ok()) {
+        if !self.names_a_mirror() {
             match ManagerApiClient::logged_in(login) {
                 Err(ClientError::NoLogin) if login.is_none() => {}
                 client => return client.map(PullSource::Manager),

@@ -49,6 +49,7 @@ pub(crate) fn start(
         health.add_check("runtime", move || shared.lock().clone());
         // Every mirror exports the same parts.
         health.add_check("registries", || None);
+        health.add_check("hosts_toml", || None);
         let authority = std::fs::read_to_string(settings.data_dir.join(DIRECTORY).join(AUTHORITY));
         watch_host(mirror, authority.ok(), reported).boxed()
     };

@@ -19,6 +19,8 @@ pub(super) async fn bypass(via: &Url) -> Result<Option<String>, PullError> {
     let is_silent = idle.is_none_or(|seconds| seconds > MAX_IDLE_SECONDS);
     let silence = "the container runtime has not asked the mirror for an image in the last minute. \
                    Restart it if its settings have changed, or see docs/how-to/kubernetes-platforms.md";
-    let reported = state.degraded.remove("runtime");
+    let reported = ["runtime", "hosts_toml"]
+        .into_iter()
+        .find_map(|part| state.degraded.remove(part));
     Ok(reported.or(is_silent.then(|| silence.to_owned())))
 }

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::Name;
 
+/// The socket in the manager's data directory, at which its own user and root need no login.
+pub const LOCAL_SOCKET: &str = "manager.sock";
+
 /// The role of a user; each role includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -2,7 +2,7 @@
 //!
 //! Clients authenticate with a token (`Authorization: Bearer`) or a session's cookie. In a session, requests that
 //! change something also need the session's `X-CSRF-Token`, which pages of other sites cannot know. Credentials in URLs
-//! are ignored.
+//! are ignored. Requests at [the local socket](super::local_socket) need none.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -43,6 +43,13 @@ pub(crate) async fn authorize(
     let method = request.method().clone();
     let allowed = match needs {
         AccessRequirement::Public | AccessRequirement::Secret => Ok(None),
+        AccessRequirement::Role(_)
+            if request.extensions().get() == Some(&ApiCredential::LocalSocket) =>
+        {
+            ApiCaller::of_local_socket()
+                .ok_or_else(Problem::unauthorized)
+                .map(Some)
+        }
         AccessRequirement::Role(role) => {
             // Cloned, as a reference would have to include the body, which is not `Sync`.
             let headers = request.headers().clone();
@@ -53,8 +60,9 @@ pub(crate) async fn authorize(
     match allowed {
         Err(problem) => problem.into_response(),
         Ok(caller) => {
-            let entitlement = caller.map(|caller| {
-                let entitlement = Entitlement::new(&api, request.headers(), &caller);
+            let entitlement = caller.and_then(|caller| {
+                let entitlement = (caller.by != ApiCredential::LocalSocket)
+                    .then(|| Entitlement::new(&api, request.headers(), &caller));
                 request.extensions_mut().insert(caller);
                 entitlement
             });

@@ -53,8 +53,14 @@ impl JoinAddress {
 
     /// Why the command cannot work on another host.
     pub fn warning(&self) -> Option<&'static str> {
-        matches!(self, Self::Listener(bound) if bound.ip().is_loopback()).then_some(
-            "other hosts cannot reach this manager, which listens on loopback: restart it as darner up --listen, or set [manager] listen",
-        )
+        match self {
+            Self::Listener(bound) if bound.ip().is_loopback() => Some(
+                "other hosts cannot reach this manager, which listens on loopback: restart it as darner up --listen, or set [manager] listen",
+            ),
+            Self::Listener(_) if darner_service::kubernetes::is_in_pod() => Some(
+                "hosts outside the cluster usually cannot reach a pod's address: set the chart's hosts.enabled and hosts.address",
+            ),
+            _ => None,
+        }
     }
 }

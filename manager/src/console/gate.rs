@@ -157,7 +157,7 @@ async fn admit(api: &Api, access: PageAccess, request: Request) -> Result<Reques
             Some(ApiCredential::Session { csrf }) => {
                 access::is_same_token(Some(submitted.raw("csrf").as_bytes()), csrf)
             }
-            Some(ApiCredential::Token(_)) | None => true,
+            Some(ApiCredential::Token(_) | ApiCredential::LocalSocket) | None => true,
         };
         if !csrf_matches || !access::is_same_site(&parts.headers) {
             let why =

@@ -83,7 +83,7 @@ impl PageVisit {
             ApiCredential::Session { csrf } => {
                 html! { input type="hidden" name="csrf" value=(csrf); }
             }
-            ApiCredential::Token(_) => html! {},
+            ApiCredential::Token(_) | ApiCredential::LocalSocket => html! {},
         }
     }
 

@@ -31,10 +31,16 @@ pub(crate) async fn list(
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/tokens", tag = "people", request_body = NewToken,
     responses((status = 201, body = MadeToken))))]
 pub(crate) async fn create(api: &Api, caller: Viewer, new: NewToken) -> Result<MadeToken, Problem> {
-    if let ApiCredential::Token(_) = caller.by {
+    match caller.by {
+        ApiCredential::Session { .. } => {}
         // Otherwise an expiring token could renew itself.
-        let why = "a token cannot make tokens: log in";
-        return Err(Problem::forbidden(why));
+        ApiCredential::Token(_) => {
+            return Err(Problem::forbidden("a token cannot make tokens: log in"));
+        }
+        ApiCredential::LocalSocket => {
+            let why = "a token belongs to an account, and the local socket has none: create the token in the console, or after darner login";
+            return Err(Problem::forbidden(why));
+        }
     }
     if new.role > caller.role {
         let why = format!("role: is higher than yours, {}", caller.role.as_str());

@@ -35,6 +35,8 @@ pub enum ApiCredential {
     Token(String),
     /// A session. Requests that change something need its CSRF token in a header.
     Session { csrf: String },
+    /// A connection of the manager's own user or root. It has no account.
+    LocalSocket,
 }
 
 /// A new session with its secrets.
@@ -46,11 +48,20 @@ pub struct NewSession {
 }
 
 impl ApiCaller {
+    pub(crate) fn of_local_socket() -> Option<Self> {
+        Some(Self {
+            account: "local".parse().ok()?,
+            role: UserRole::Admin,
+            by: ApiCredential::LocalSocket,
+        })
+    }
+
     /// The name for the audit log.
     pub fn actor(&self) -> String {
         match &self.by {
             ApiCredential::Token(id) => format!("{} (token {id})", self.account),
             ApiCredential::Session { .. } => self.account.to_string(),
+            ApiCredential::LocalSocket => "(local socket)".to_owned(),
         }
     }
 }

@@ -63,6 +63,8 @@ impl PodWatch {
         });
         let (known, seen) = (evidence.clone(), requests.clone());
         health.add_check("registries", move || known.lock().registries(&seen));
+        let known = evidence.clone();
+        health.add_check("hosts_toml", move || known.lock().own_files(system_time()));
         let name = settings.kubernetes.node.clone();
         Self {
             host: settings.runtimes.host_root.clone().map(HostRoot::new),
@@ -95,6 +97,7 @@ impl PodWatch {
                 RuntimeVerdict::Used => (None, CHECK_INTERVAL),
                 RuntimeVerdict::Bypassed(found) => (Some(found), CHECK_INTERVAL),
             };
+            let runtime = runtime.or(self.evidence.lock().own_files(now));
             if runtime != logged_runtime {
                 log_runtime(runtime.as_deref());
             }

@@ -19,7 +19,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(5);
 pub(super) struct NodeEvidence {
     /// What the settings say against the use of the mirror, and since when.
     guess: Option<(NodeBypass, SystemTime)>,
-    /// Whether the settings have ever looked right.
+    /// Whether the settings have ever looked right for registries without a directory of their own.
     was_right: bool,
     /// For each registry with new images: the earliest time at which the last of their pulls can have begun.
     pub(super) pulls: BTreeMap<RegistryName, SystemTime>,
@@ -49,7 +49,7 @@ enum GuessState<'a> {
 
 impl NodeEvidence {
     pub(super) fn set_guess(&mut self, guess: Option<NodeBypass>, now: SystemTime) {
-        self.was_right |= guess.is_none();
+        self.was_right |= guess.as_ref().is_none_or(|it| it.is_partial);
         if self.guess.as_ref().map(|(known, _)| known) != guess.as_ref() {
             self.guess = guess.map(|guess| (guess, now));
         }
@@ -61,12 +61,8 @@ impl NodeEvidence {
         let has_bypassed = missed.iter().any(|(_, time)| is_silent_since(*time));
         let guess = match &self.guess {
             None => GuessState::Absent,
-            // A request says nothing against a guess about only some registries.
-            Some((guess, since))
-                if !guess.is_partial && !has_bypassed && !is_silent_since(*since) =>
-            {
-                GuessState::Refuted
-            }
+            Some((guess, _)) if guess.is_partial => GuessState::Absent,
+            Some((_, since)) if !has_bypassed && !is_silent_since(*since) => GuessState::Refuted,
             Some((_, since)) if now < *since + SETTLING_TIME => GuessState::Settling,
             Some((guess, _)) => GuessState::Settled(guess),
         };
@@ -81,6 +77,13 @@ impl NodeEvidence {
             _ if self.was_right => RuntimeVerdict::Used,
             _ => RuntimeVerdict::Unchecked,
         }
+    }
+
+    /// The registries whose own `hosts.toml` lacks the mirror. No request says anything against that, and waiting would not change
+    /// it, so the startup taint ignores them.
+    pub(super) fn own_files(&self, now: SystemTime) -> Option<String> {
+        let (guess, since) = self.guess.as_ref()?;
+        (guess.is_partial && now >= *since + SETTLING_TIME).then(|| guess.to_string())
     }
 
     /// The single registries whose images do not come through the mirror, and what to do.
@@ -150,8 +153,18 @@ mod tests {
         assert!(matches!(evidence.runtime(&requests, at(20)), Bypassed(_)));
         requests.insert(None, at(21));
         assert_eq!(evidence.runtime(&requests, at(21)), Used);
-        let partial = guessing(true).runtime(&requests, at(21));
-        assert!(matches!(partial, Bypassed(_)));
+        assert_eq!(evidence.own_files(at(21)), None);
+    }
+
+    #[test]
+    fn a_registrys_own_file_is_reported_but_keeps_no_taint() {
+        let evidence = guessing(true);
+        assert_eq!(evidence.runtime(&RuntimeRequests::default(), at(10)), Used);
+        assert!(
+            evidence
+                .own_files(at(20))
+                .is_some_and(|it| it.contains("found"))
+        );
     }
 
     #[test]
