@@ -109,6 +109,17 @@ relay:
   keySecret: ""
   service: { type: LoadBalancer, port: 7427, annotations: {} }
 
+# Lets hosts outside the cluster join, such as CI runners with Docker: docs/how-to/hosts.md#beside-a-cluster. The Service
+# <release>-hosts exposes the manager. Schedulers and seeds each take a port of their node, so no two of a kind share a node.
+hosts:
+  enabled: false
+  # The host:port at which hosts reach that Service. The printed join command names it.
+  address: ""
+  # With the type NodePort, you can also choose a nodePort.
+  service: { type: LoadBalancer, port: 7423, annotations: {} }
+  seedPort: 7441
+  schedulerPort: 7442
+
 # Mirrors and seeds take their zone and region from their Node, and jobs and pins select nodes by any of its labels.
 # Mirrors also use the Node's image list to detect pulls that bypass them.
 nodeLabels: { enabled: true }
@@ -116,7 +127,7 @@ nodeLabels: { enabled: true }
 # The manager reads how long pods waited for images from the kubelets' events. The RBAC permission covers all events of the cluster.
 pullEvents: { enabled: true }
 
-# docs/how-to/start-faster.md explains pre-pulling and the startup taint, and the RBAC permissions that they need.
+# docs/how-to/start-faster.md explains pre-pulling, and the RBAC permissions that it needs.
 # Pre-pulls the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
 # The annotation also works on a pod template, and "false" exempts a workload from its namespace's annotation. Image volumes
 # are included; CronJobs and Argo Rollouts are not. Pause a Deployment, or use OnDelete, to prepare all nodes before any pod is
@@ -150,6 +161,7 @@ unpackPods:
 pins: []
 # Unpacks layers for containerd while they download, so that pods start sooner: see docs/how-to/fast-unpack.md.
 # It adds a container with containerd's socket to each mirror's pod, which amounts to root on the node.
+# The recommended install turns it on. The default is off, so that no upgrade adds that container.
 fastUnpack:
   enabled: false
   # auto: that of containerd, k3s, RKE2 or k0s.
@@ -164,7 +176,7 @@ fastUnpack:
   minCores: 0.5
 # Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools must set it. The Cluster
 # Autoscaler recognises a startup taint by this prefix. Where the chart configures /etc/containerd, the controller also waits
-# until containerd is set to use the mirror. The node then gets the event MirrorReady.
+# until _default/hosts.toml names the mirror. The node then gets the event MirrorReady. See docs/how-to/autoscaling.md.
 startupTaint:
   enabled: false
   key: startup-taint.cluster-autoscaler.kubernetes.io/darner

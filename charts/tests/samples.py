@@ -23,10 +23,11 @@ class Sample:
     mutate: bool = False
 
 
+HOSTS = {"hosts.enabled": True}
 # The values that become no settings, and the parts of values that have samples as a whole.
 NO_SETTINGS = r"""(?x)
     ( enabled | platformAssignsUsers | imagePullSecrets | commonLabels | commonAnnotations | extraObjects | proxy | test
-    | admissionPolicy | podMonitor | alerts | dashboard | networkPolicy | relay\.service | unpackPods\.injectedLabels
+    | admissionPolicy | podMonitor | alerts | dashboard | networkPolicy | (relay | hosts)\.service | unpackPods\.injectedLabels
     | console\.(host | service | ingress | gateway) | fastUnpack\.(containerdSocket | resources | createPriorityClass | minCores)
     | upstreams\.(password | credentials | ca)\.\w+
     | mirror\.(hostPath | nodeTrustStore | setupResources | containerd\.(adopt | discardUnpackedLayers | certsDir))
@@ -285,6 +286,10 @@ STORES = [
     Sample("mirror.containerd.root", ["", "/data/$containerd"]),
     Sample("mirror.containerd.configure", [False]),
     Sample("fastUnpack.enabled", [True]),
+    Sample("hosts.enabled", [True], role="scheduler"),
+    Sample("hosts.address", ["a.example:1", "[fd00::1]:7423"], ["a", "https://a:1"], role="manager", given=HOSTS),
+    Sample("hosts.seedPort", [1], role="seed", given=HOSTS),
+    Sample("hosts.schedulerPort", [1], role="scheduler", given=HOSTS),
     Sample("gossip.enabled", [True, False]),
     Sample("gossip.enabled", [True, False], given={"seed.replicas": 0}),
     setting("store.private_capacity", ["0", "20Gi", "1.5 TB", ".5e"], ["-1", "1.5", "GiB", ["1"]], mutate=True),

@@ -254,6 +254,11 @@ class Node:
         path = "PATH=/opt/kubernetes/bin:/usr/sbin:/usr/bin"
         return run("nsenter", f"--target={init}", "--all", "env", path, *command, **options)
 
+    def listens(self, port: int) -> bool:
+        with socket.socket() as probe:
+            probe.settimeout(1)
+            return probe.connect_ex((self.address, port)) == 0
+
     def crictl(self, *command, **options):
         endpoint = "--runtime-endpoint=unix:///run/containerd/containerd.sock"
         return self.run("crictl", endpoint, *command, **options)

@@ -20,7 +20,6 @@ from starts import (
     events,
     image_ids,
     install,
-    log_in,
     node_states,
     pod,
     preheat,
@@ -191,11 +190,9 @@ def turned_off(cluster: Cluster) -> None:
     run("kubectl", "delete", "namespace", "preview")
     kubectl("delete", "pods", "--selector=app.kubernetes.io/component=manager")
     rolled_out(TIMEOUT)
-    log_in()
     wait_for("all nodes", TIMEOUT, lambda: list(node_states().values()) == ["up"] * (len(cluster.nodes) + 1))
     preheat(PINNED[0], "--to=nodes")
     helm("upgrade", f"--values={VALUES_FILE}", seconds=TIMEOUT)
-    log_in()
     run("kubectl", "delete", "namespace", "left", "--wait=false")
 
 

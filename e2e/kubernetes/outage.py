@@ -6,7 +6,7 @@ import time
 
 from cluster import PRIVATE, Cluster, Node, run, wait_for
 from release import helm, kubectl, metric, page_commands, rolled_out, served
-from starts import apply, create_team, darner, log_in, team, uninstall, workload
+from starts import apply, create_team, darner, team, uninstall, workload
 from without_registry import add_node_with, export_node_images
 
 PUBLIC_NAME = "docker.io/library/shop:1"
@@ -17,7 +17,6 @@ TIMEOUT = 180
 SECONDS_UNTIL_EFFECT = 120
 # For `darner login` in the manager's pod.
 VALUES = [
-    '--set-json=manager.env=[{"name":"HOME","value":"/var/lib/darner"}]',
     "--set=manager.persistence.enabled=false",
 ]
 
@@ -76,8 +75,7 @@ def outage(cluster: Cluster) -> None:
     create_team()
     install = next(it for it in page_commands("README.md") if it[:2] == ["helm", "install"])
     helm("install", "--create-namespace", *install[install.index("--set") :], *VALUES)
-    opening, closing = page_commands("docs/how-to/outages.md")
-    log_in()
+    status, opening, closing = page_commands("docs/how-to/outages.md")
     old = cluster.nodes[0]
     names = [PUBLIC_NAME, PRIVATE_NAME]
     cluster.push(f"registry-1.{PUBLIC_NAME}", LAYER_MEGABYTES)
@@ -86,7 +84,7 @@ def outage(cluster: Cluster) -> None:
     by_digest = sorted({status["imageID"] for status in running_on(old)})
     wait_for("the forecast of the public image", TIMEOUT, lambda: forecast(PUBLIC_NAME) == ("yes", None))
     wait_for("the forecast of the private image", TIMEOUT, lambda: forecast(PRIVATE_NAME) == ("no", "not_listed"))
-    assert not re.search("[1-9] seed|no seed", darner("status", check=False))
+    assert not re.search("[1-9] seed|no seed", run(*status, check=False))
     node_images = export_node_images(old)
     for registry in (cluster.registry, cluster.private):
         registry.kill()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster import Cluster, Node, run, wait_for
-from release import HELM_4, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, served
+from release import HELM_4, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, rolled_out, served
 
 CERTS = "/etc/containerd/certs.d"
 SETTINGS = "/etc/containerd/config.toml"
@@ -35,7 +35,9 @@ DISCARDS = f"""printf '[plugins."io.containerd.cri.v1.images"]\\ndiscard_unpacke
 HUB_FILE = f"""mkdir -p {CERTS}/docker.io
 echo 'server = "https://registry-1.docker.io"' >{CERTS}/docker.io/hosts.toml\n"""
 READ_ONLY = "mount --rbind /etc /etc; mount -o remount,bind,ro /etc; mount -o remount,bind,ro /etc/containerd\n"
-ONLY_REPLICAS = "--set=withoutServers.enabled=true,mirror.nodeSelector.pool=replicas"
+OTHER_SOCKET = """containerd_flags=(--address /run/other/containerd.sock)
+mkdir -p /run/containerd; ln -s /run/other/containerd.sock /run/containerd/containerd.sock\n"""
+ONLY_REPLICAS = "--set=withoutServers.enabled=true,mirror.nodeSelector.pool=replicas,fastUnpack.enabled=true"
 
 
 @dataclass
@@ -46,6 +48,8 @@ class Replica:
     # A part of the mirror's warning, on a platform where pulls bypass it.
     warning: str = ""
     label: str = "replica"
+    # A part of the note on a node where fast unpacking cannot work.
+    note: str = ""
 
 
 REPLICAS = [
@@ -61,14 +65,19 @@ REPLICAS = [
         f"has no {SETTINGS}, and hosts.toml cannot be written: read-only",
     ),
     Replica("another directory", config_path("/etc/containerd/hosts")),
+    Replica("another socket", OTHER_SOCKET, note="not in its usual place"),
 ]
+
+
+def is_of_runtime(part: str, why: str) -> bool:
+    return part == "hosts_toml" or "runtime" in part + why
 
 
 def runtime_warning(node: Node) -> str | None:
     """The warnings about the runtime and its content. Empty if the mirror has none, and None while it is not ready."""
     try:
         with urllib.request.urlopen(f"http://{node.address}:7430/readyz", timeout=5) as response:
-            return " ".join(why for part, why in json.load(response)["degraded"].items() if "runtime" in part + why)
+            return " ".join(why for part, why in json.load(response)["degraded"].items() if is_of_runtime(part, why))
     except OSError:
         return None
 
@@ -122,6 +131,10 @@ def check_pulls(cluster: Cluster, node: Node, replica: Replica) -> None:
     else:
         wait_for(f"no warning on {replica.name}", 60, lambda: runtime_warning(node) == "")
     check_confinement(node)
+    if replica.note:
+        readiness = ("curl", "--silent", f"http://{node.address}:7430/readyz")
+        wait_for("the note", 60, lambda: replica.note in str(json.loads(run(*readiness)).get("notes")))
+    rolled_out()
 
 
 def check_replica(cluster: Cluster, replica: Replica, old_chart: Path) -> None:

@@ -10,7 +10,9 @@ import time
 import traceback
 from pathlib import Path
 
+import autoscaling
 import benchmark
+
 import build_pods
 import fast_unpack
 import full_disks
@@ -18,7 +20,9 @@ import giving_way
 import helm_versions
 import model_pods
 import outage
+import outside_hosts
 import platforms
+
 import pod_tokens
 import relay
 import starts
@@ -111,12 +115,10 @@ def without_storage(cluster):
 
 @scene
 def readme(cluster: Cluster) -> None:
-    """The README's commands install Darner where Pod Security restricts namespaces by default."""
+    """The README's commands install Darner and show its status. Its pods need no more than the guide's Pod Security level."""
+    run(*next(it for it in page_commands("docs/how-to/kubernetes.md") if it[1] == "create"))
+    run(*next(it for it in page_commands("docs/how-to/kubernetes.md") if it[1] == "label"))
     for command in page_commands("README.md"):
-        if command[:2] == ["helm", "install"]:
-            # Like a cluster's default level, this applies only if the namespace has no level of its own.
-            kubectl("create", "namespace", "darner", check=False)
-            kubectl("label", "namespace", "darner", "pod-security.kubernetes.io/enforce=restricted", check=False)
         if PUSHED_CHART in command:
             # The source's chart stands in for the one that `./package push` publishes.
             command[command.index(PUSHED_CHART)] = CHART
@@ -124,6 +126,7 @@ def readme(cluster: Cluster) -> None:
         run(*command, timeout=360)
     rolled_out()
     pulls(cluster)
+    assert "ok" in starts.darner("status")
     uninstall_with_volumes(cluster)
 
 
@@ -550,7 +553,7 @@ def upgrade_from_0_6(cluster: Cluster) -> None:
 
 
 scenes += [helm_versions.helm_versions, outage.outage, without_registry.imports, relay.relay, build_pods.build_pods]
-scenes += platforms.SCENES + waits.SCENES + fast_unpack.SCENES
+scenes += platforms.SCENES + waits.SCENES + fast_unpack.SCENES + outside_hosts.SCENES
 scenes += starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
 
 
@@ -657,11 +660,11 @@ def make_volumes(cluster):
 
 
 def main(wanted):
-    unknown = set(wanted) - {scene.__name__ for scene in scenes} - {"shell", "benchmark"}
+    unknown = set(wanted) - {scene.__name__ for scene in scenes} - {"shell", "benchmark", "autoscaling"}
     if unknown:
         sys.exit(f"no scene {', '.join(unknown)}")
     started = time.monotonic()
-    cluster = Cluster(disk_size="6G" if "benchmark" in wanted else "2G")
+    cluster = Cluster(disk_size="6G" if {"benchmark", "autoscaling"} & set(wanted) else "2G")
     push_darner(f"{IMAGE}:{TAG}", PROGRAM)
     cluster.push("registry-1.docker.io/library/endless:1")
     wait_for("all nodes ready", 180, lambda: run("kubectl", "get", "nodes").count(" Ready") == len(cluster.nodes))
@@ -672,6 +675,8 @@ def main(wanted):
         return subprocess.run([os.environ.get("SHELL", "bash")], check=False).returncode
     if wanted == ["benchmark"]:
         return benchmark.main(cluster)
+    if wanted == ["autoscaling"]:
+        return autoscaling.main(cluster)
     for scene in scenes:
         if wanted and scene.__name__ not in wanted:
             continue

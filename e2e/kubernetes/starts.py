@@ -24,8 +24,7 @@ RELEASE_VALUES = {
     ],
     # Seeds read this one. The private registry has no entry, and only the nodes trust its certificate.
     "upstreams": [{"name": "registry.example.com", "url": "https://registry.example.com"}],
-    # For `darner login` in its pod.
-    "manager": {"persistence": {"enabled": False}, "env": [{"name": "HOME", "value": "/var/lib/darner"}]},
+    "manager": {"persistence": {"enabled": False}},
     "seed": {"persistence": {"enabled": False}, "replicas": 1},
 }
 VALUES_FILE = PLACE / "starts.yaml"
@@ -68,13 +67,7 @@ def install(cluster: Cluster) -> None:
         cluster.push(image)
     VALUES_FILE.write_text(json.dumps(RELEASE_VALUES))
     helm("install", "--create-namespace", f"--values={VALUES_FILE}", seconds=TIMEOUT * 2)
-    log_in()
-
-
-def log_in() -> None:
-    """The manager has no volume, so each of its pods begins without accounts."""
-    link = re.search(r"http://\S+/setup#\w+", kubectl("logs", "deployment/darner-manager"))[0]
-    darner("login", "--setup", link, input="a long password\n")
+    
 
 
 def uninstall() -> None:
@@ -305,7 +298,7 @@ def pins(cluster: Cluster) -> None:
 
 
 def broken_mirror(cluster: Cluster) -> None:
-    """The taint stays until its timeout if the runtime bypasses the mirror, or there is no mirror. Then pods start."""
+    """The taint stays until its timeout if there is no mirror. One registry that bypasses the mirror does not keep it."""
     install(cluster)
     bypassed, without = cluster.nodes[:2]
     shadow = bypassed.disk / "etc/containerd/certs.d/quay.io"
@@ -322,9 +315,9 @@ def broken_mirror(cluster: Cluster) -> None:
     run("kubectl", "taint", "nodes", bypassed.name, without.name, f"{TAINT}:NoSchedule")
     cluster.push("docker.io/team/anyway:1")
     apply(pod("anyway", ["team/anyway:1"], nodeSelector={"kubernetes.io/hostname": without.name}))
-    for node, why in ((bypassed, "quay.io"), (without, "the mirror does not respond")):
-        message = event(node.name, "MirrorTimedOut")
-        assert why in message and int(re.search(r"after (\d+) s", message)[1]) >= 3, message
+    event(bypassed.name, "MirrorReady")
+    message = event(without.name, "MirrorTimedOut")
+    assert "the mirror does not respond" in message and int(re.search(r"after (\d+) s", message)[1]) >= 3, message
     wait_until_ready("anyway")
     team("delete", "pod", "anyway")
     shadow.rmdir()

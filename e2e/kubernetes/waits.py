@@ -10,12 +10,11 @@ import image
 from cluster import PLACE, Cluster, Node, push, run, wait_for
 from endless_pulls import Pulls
 from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, run_and_roll_out, served
-from starts import TIMEOUT, apply, create_team, darner, events, log_in, pod, team, uninstall, wait_until_ready
+from starts import TIMEOUT, apply, create_team, darner, events, pod, team, uninstall, wait_until_ready
 
 VALUES = [
     "--set=seed.persistence.temporary=true,manager.persistence.enabled=false",
     # For `darner login` in its pod.
-    "--set=manager.env[0].name=HOME,manager.env[0].value=/var/lib/darner",
 ]
 KEEP = "--reset-then-reuse-values"
 
@@ -120,7 +119,6 @@ def pod_waits(cluster: Cluster) -> None:
     uninstall()
     create_team()
     helm("install", "--create-namespace", *VALUES)
-    log_in()
     compare_with_kubelets(cluster, "plain")
     forge_events()
     node = add_node_with_first_pod(cluster)
@@ -147,8 +145,6 @@ def both_helms_upgrade(cluster: Cluster) -> None:
     values = ["--set=seed.replicas=1,seed.persistence.size=2Gi,mirror.capacity=3GiB", *VALUES[1:]]
     for program in (HELM_3, HELM_4):
         helm("install", "--create-namespace", f"--set=image.tag={OLD_TAG}", *values, chart=old, program=program)
-        if "setup#" in kubectl("logs", "deployment/darner-manager"):
-            log_in()
         # A manager that lacks the permission for events works as before.
         denied = ["--set=pullEvents.enabled=false,manager.settings.kubernetes.pull_events=true"] * (program == HELM_4)
         with Pulls("helm upgrade", cluster.nodes):

@@ -16,7 +16,7 @@ rke2: /var/lib/rancher/rke2/agent/etc/containerd
 
 {{/* Not empty if a mirror's pod has volumes in the node's /etc, which a policy for host paths may forbid. */}}
 {{- define "darner.mountsNodeEtc" -}}
-{{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure (.Values.fastUnpack).enabled -}}true{{- end -}}
+{{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure (include "darner.fastUnpacks" .) -}}true{{- end -}}
 {{- end }}
 
 {{/* The flags that tell the init container and the sidecar where the node's files are. */}}

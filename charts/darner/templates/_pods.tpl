@@ -135,7 +135,7 @@ volumeMounts:
   - { name: {{ $short }}-content, mountPath: /host/containerd/{{ $short }}/content, readOnly: true }
   {{- end }}
   {{- end }}
-  {{- if and (eq $role "mirror") ($root.Values.fastUnpack).enabled }}
+  {{- if and (eq $role "mirror") (include "darner.fastUnpacks" $root) }}
   - { name: fast-unpack, mountPath: /run/darner-fast-unpack, readOnly: true }
   {{- end }}
   {{- with $values.volumeMounts }}

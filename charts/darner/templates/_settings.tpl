@@ -29,6 +29,9 @@ ca_config_map = "{{ $name }}-ca"
 [manager]
 {{- if eq $role "manager" }}
 listen = "[::]:7423"
+{{- if and ($root.Values.hosts).enabled $root.Values.hosts.address }}
+address = "{{ ternary "http" "https" $root.Values.identity.insecure }}://{{ $root.Values.hosts.address }}"
+{{- end }}
 {{- if not $root.Values.identity.insecure }}
 {{ $root.Values.identity.tokensSecret | empty | ternary "retired" "join" }}_tokens_secret = {{ include "darner.identitySecret" $root | quote }}
 {{- end }}

@@ -13,8 +13,9 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}
-  {{- /* Data outlives the release. */}}
-  {{- $annotations := merge (dict "helm.sh/resource-policy" "keep") ($persistence.annotations | default dict) }}
+  {{- /* Data outlives the release, and a change of its values. */}}
+  {{- $options := get ($persistence.annotations | default dict) "argocd.argoproj.io/sync-options" | list "Prune=false,Delete=false" | compact | join "," }}
+  {{- $annotations := merge (dict "helm.sh/resource-policy" "keep" "argocd.argoproj.io/sync-options" $options) ($persistence.annotations | default dict) }}
   {{- include "darner.metadata" (list $ $role (dict "annotations" $annotations)) | nindent 2 }}
 spec:
   accessModes: ["ReadWriteOnce"]

@@ -12,7 +12,7 @@
 {{- $roots := include "darner.containerdRoots" . | fromYaml }}
 {{- $watches := include "darner.watchesContainerd" . }}
 {{- $links := printf "/run/darner-mounts/%s/%s" .Release.Namespace $name }}
-{{- $fastUnpack := (.Values.fastUnpack).enabled }}
+{{- $fastUnpack := include "darner.fastUnpacks" . }}
 {{- $configures := .Values.mirror.containerd.configure }}
 {{- $copies := or $configures $fastUnpack }}
 {{- $followsTrust := include "darner.followsTrustStore" . }}
@@ -308,7 +308,7 @@ spec:
 - { name: DARNER_PIECES__ADVERTISE, value: "[$(HOST_IP)]:{{ .Values.mirror.piecesPort }}" }
 - { name: DARNER_REGISTRY__LISTEN, value: "127.0.0.1:{{ .Values.mirror.registryPort }}" }
 - { name: DARNER_ADMIN__LISTEN, value: "[$(HOST_IP)]:{{ .Values.mirror.adminPort }}" }
-{{- if (.Values.fastUnpack).enabled }}
+{{- if include "darner.fastUnpacks" . }}
 - { name: DARNER_RUNTIMES__FAST_UNPACK, value: /run/darner-fast-unpack/socket }
 {{- end }}
 {{- if .Values.mirror.nodeTrustStore }}

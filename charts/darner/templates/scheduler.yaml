@@ -1,4 +1,5 @@
 {{- if not .Values.withoutServers.enabled }}
+{{- $hostPort := include "darner.hostPort" (list . "scheduler") }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,7 +21,9 @@ metadata:
 spec:
   {{- with pick .Values.scheduler "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.scheduler.replicas }}
-  strategy: {{- include "darner.deploymentStrategy" .Values.scheduler.updateStrategy | nindent 4 }}
+  {{- /* A further pod may find no node whose port is free. */}}
+  {{- $strategy := empty $hostPort | ternary dict (dict "rollingUpdate" (dict "maxSurge" 0 "maxUnavailable" 1)) }}
+  strategy: {{- .Values.scheduler.updateStrategy | default $strategy | include "darner.deploymentStrategy" | nindent 4 }}
   selector:
     matchLabels: {{- include "darner.selector" (list . "scheduler") | nindent 6 }}
   template:
@@ -31,7 +34,7 @@ spec:
         - {{- include "darner.container" (list . "scheduler") | nindent 10 }}
           env: {{- include "darner.environment" (list . "scheduler") | nindent 12 }}
           ports:
-            - { name: scheduler, containerPort: 7422 }
+            - { name: scheduler, containerPort: 7422{{ with $hostPort }}, hostPort: {{ . }}{{ end }} }
             - { name: metrics, containerPort: 7431 }
       volumes:
         {{- include "darner.volumes" (list . "scheduler") | nindent 8 }}
@@ -42,6 +45,5 @@ spec:
 
 {{- define "darner.schedulerVariables" }}
 - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-- { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-- { name: DARNER_SCHEDULER__ADVERTISE, value: "[$(POD_IP)]:7422" }
+{{ include "darner.advertise" (list . "scheduler" "DARNER_SCHEDULER__ADVERTISE" 7422) }}
 {{- end }}

@@ -39,7 +39,7 @@ spec:
         - {{- include "darner.container" (list . "seed") | nindent 10 }}
           env: {{- include "darner.environment" (list . "seed") | nindent 12 }}
           ports:
-            - { name: pieces, containerPort: 7421 }
+            - { name: pieces, containerPort: 7421{{ with include "darner.hostPort" (list . "seed") }}, hostPort: {{ . }}{{ end }} }
             - { name: metrics, containerPort: 7430 }
             {{- if include "darner.gossips" . }}
             - { name: scheduler, containerPort: 7422 }
@@ -74,8 +74,7 @@ spec:
 
 {{- define "darner.seedVariables" }}
 - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-- { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-- { name: DARNER_PIECES__ADVERTISE, value: "[$(POD_IP)]:7421" }
+{{ include "darner.advertise" (list . "seed" "DARNER_PIECES__ADVERTISE" 7421) }}
 {{- if ne (include "darner.storage" (list . "seed")) "volume" }}
 # Its copies of imported images do not count.
 - { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }

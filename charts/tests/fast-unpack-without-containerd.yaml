@@ -1,3 +1,2 @@
-# refused: fastUnpack needs mirror.containerd.root
 fastUnpack: { enabled: true }
 mirror: { containerd: { root: "" } }

@@ -1,0 +1,3 @@
+# refused: hosts.enabled needs the manager
+hosts: { enabled: true }
+withoutServers: { enabled: true }
