@@ -5,10 +5,14 @@ The layers are gzip files of this machine's /usr. Each pull has a new containerd
 turns. A tuned containerd has `igzip`, fetches in parallel ranges, and from version 2.2 unpacks layers side by side.
 In the row `ten-at-once`, nine small images are pulled just before the measured one. `docker` measures `docker pull`. In
 `burst`, four nodes pull at once from a slow registry, until the last has the image.
-CONTAINERD_BIN names a directory with another containerd, and ROUNDS the number of rounds.
+CONTAINERD_BIN names a directory with another containerd, and ROUNDS the number of rounds. DISK_MB limits the disk's
+writes to so many MB a second.
+
 """
 
+import contextlib
 import itertools
+
 import json
 import os
 import secrets
@@ -20,6 +24,8 @@ import sys
 import tarfile
 import threading
 import time
+from collections.abc import Iterator
+
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -235,6 +241,27 @@ def measure_row(row: str, variants: list[str], slow_link: SlowLink) -> None:
         holder.wait()
 
 
+@contextlib.contextmanager
+def limited_disk(megabytes: int) -> Iterator[None]:
+    """Limits this process and those that it starts. The first version of cgroups limits only the writes of a sync."""
+    device = WORK.stat().st_dev
+    block = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve()
+    disk = ((block.parent if (block / "partition").exists() else block) / "dev").read_text().strip()
+    root, file, limit = Path("/sys/fs/cgroup/blkio"), "blkio.throttle.write_bps_device", f"{megabytes * 10**6}"
+    if not root.exists():
+        root, file, limit = root.parent, "io.max", f"wbps={limit}"
+    group = root / "darner-bench-unpack"
+    group.mkdir(exist_ok=True)
+    (group / file).write_text(f"{disk} {limit}")
+    (group / "cgroup.procs").write_text("0")
+    try:
+        yield
+    finally:
+        (root / "cgroup.procs").write_text("0")
+        with contextlib.suppress(OSError):
+            group.rmdir()
+
+
 def main() -> None:
     # That directory's other programs may need a newer C library.
     (WORK / "bin").mkdir()
@@ -250,8 +277,10 @@ def main() -> None:
     print(run("containerd", "--version"))
     print("| image | containerd | seconds | over the default | CPU seconds |\n|---|---|--:|--:|--:|")
     slow_link = SlowLink()
-    for row in sys.argv[1:] or ROWS:
-        measure_row(row, variants, slow_link)
+        with limited_disk(int(os.environ["DISK_MB"])) if "DISK_MB" in os.environ else contextlib.nullcontext():
+        for row in sys.argv[1:] or ROWS:
+            measure_row(row, variants, slow_link)
+
     # Not earlier, since ext4 creates files slowly for a while after it has removed many.
     for directory in (WORK / "registry", *WORK.glob("node-*/")):
         shutil.rmtree(directory)

@@ -50,7 +50,14 @@ pub(crate) struct TarEntry {
     pub(crate) extended_attributes: Attributes,
     /// Whether `mkfs.erofs`, which has a reader of its own, would read the entry differently or refuse it.
     pub(crate) is_ambiguous: bool,
-    size: u64,
+    pub(crate) size: u64,
+}
+
+impl TarEntry {
+    /// Names the entry in an error.
+    pub(crate) fn end_of_name(&self) -> String {
+        String::from_utf8_lossy(&self.name[self.name.len().saturating_sub(100)..]).into_owned()
+    }
 }
 
 #[derive(Debug)]

@@ -53,7 +53,6 @@ enum InodeBody {
     },
     Directory {
         children: BTreeMap<Box<[u8]>, usize>,
-        has_entry: bool,
     },
     Symlink(Vec<u8>),
     /// With the device's number as Linux encodes it.
@@ -74,7 +73,7 @@ pub(crate) fn convert(archive: impl BufRead, file: &File, diff_id: &Digest) -> R
     let root = Inode {
         mode: 0o777,
         modified: system_time().duration_since(UNIX_EPOCH).unwrap_or_default(),
-        ..Inode::directory(true)
+        ..Inode::directory()
     };
     let mut image = LayerImage {
         writer: ImageWriter::new(file)?,
@@ -83,34 +82,19 @@ pub(crate) fn convert(archive: impl BufRead, file: &File, diff_id: &Digest) -> R
     };
     let mut reader = TarReader::new(archive);
     while let Some(entry) = reader.next_entry()? {
-        let end_of_name = &entry.name[entry.name.len().saturating_sub(100)..];
         image
             .add(&entry, &mut reader)
-            .with_context(|| String::from_utf8_lossy(end_of_name).into_owned())?;
+            .with_context(|| entry.end_of_name())?;
     }
     ensure!(!reader.is_cut_short, "the archive ends within a block");
-    let lacks_entry = |it: &Inode| {
-        matches!(
-            it.body,
-            InodeBody::Directory {
-                has_entry: false,
-                ..
-            }
-        )
-    };
-    ensure!(
-        !image.inodes.iter().any(lacks_entry),
-        "a directory has no entry of its own"
-    );
     image.writer.finish(&image.inodes, diff_id)
 }
 
 impl Inode {
-    fn directory(has_entry: bool) -> Self {
+    fn directory() -> Self {
         Self {
             body: InodeBody::Directory {
                 children: BTreeMap::new(),
-                has_entry,
             },
             mode: 0,
             user: 0,
@@ -122,7 +106,7 @@ impl Inode {
 
     fn children(&self) -> Option<&BTreeMap<Box<[u8]>, usize>> {
         match &self.body {
-            InodeBody::Directory { children, .. } => Some(children),
+            InodeBody::Directory { children } => Some(children),
             _ => None,
         }
     }
@@ -146,7 +130,7 @@ impl LayerImage<'_> {
             ensure!(is_directory, "the root is no directory");
             return self.set_metadata(ROOT, entry);
         };
-        let (parent, last) = (self.create_parents(parent)?, last.as_bytes());
+        let (parent, last) = (self.directory(parent)?, last.as_bytes());
         if let Some(hidden) = last.strip_prefix(WHITEOUT) {
             return self.white_out(parent, hidden, entry, reader);
         }
@@ -157,7 +141,7 @@ impl LayerImage<'_> {
                     .filter(|it| self.inodes[*it].children().is_some());
                 let inode = match earlier {
                     Some(inode) => inode,
-                    None => self.create(parent, last, Inode::directory(true).body)?,
+                    None => self.create(parent, last, Inode::directory().body)?,
                 };
                 return self.set_metadata(inode, entry);
             }
@@ -233,12 +217,12 @@ impl LayerImage<'_> {
         self.inodes[parent].children()?.get(name).copied()
     }
 
-    fn create_parents(&mut self, name: &Path) -> Result<usize> {
+    fn directory(&self, name: &Path) -> Result<usize> {
         name.iter().try_fold(ROOT, |parent, part| {
             match self.child(parent, part.as_bytes()) {
                 Some(inode) if self.inodes[inode].children().is_some() => Ok(inode),
                 Some(_) => bail!("the name leads through a file or a link"),
-                None => self.create(parent, part.as_bytes(), Inode::directory(false).body),
+                None => bail!("its directory has no entry of its own before it"),
             }
         })
     }
@@ -247,7 +231,7 @@ impl LayerImage<'_> {
         self.reserve(size_of::<Inode>())?;
         self.inodes.push(Inode {
             body,
-            ..Inode::directory(false)
+            ..Inode::directory()
         });
         let inode = self.inodes.len() - 1;
         self.link(parent, name, inode).map(|()| inode)
@@ -265,7 +249,7 @@ impl LayerImage<'_> {
             "cannot replace an earlier directory"
         );
         self.reserve(name.len() + 3 * size_of::<(Box<[u8]>, usize)>())?;
-        if let InodeBody::Directory { children, .. } = &mut self.inodes[parent].body {
+        if let InodeBody::Directory { children } = &mut self.inodes[parent].body {
             children.insert(name.into(), inode);
         }
         Ok(())
@@ -275,9 +259,6 @@ impl LayerImage<'_> {
         let inode = &mut self.inodes[number];
         (inode.mode, inode.user, inode.group, inode.modified) =
             (entry.mode, entry.user, entry.group, entry.modified);
-        if let InodeBody::Directory { has_entry, .. } = &mut inode.body {
-            *has_entry = true;
-        }
         for (key, value) in &entry.extended_attributes {
             // They control overlayfs. containerd's two differs treat them differently.
             ensure!(

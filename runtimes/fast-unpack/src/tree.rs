@@ -6,11 +6,13 @@
 
 mod implicit;
 mod links;
+mod small_files;
+
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::BufRead;
 use std::os::unix::ffi::OsStrExt as _;
@@ -24,6 +26,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use crate::archive::{TarEntry, TarKind, TarReader};
+use small_files::{SmallFile, SmallFileWriters};
 
 pub(crate) const WHITEOUT: &[u8] = b".wh.";
 pub(crate) const OPAQUE: &[u8] = b".wh..opq";
@@ -47,8 +50,8 @@ pub(crate) struct LayerTree {
     path: PathBuf,
     root: File,
     position: LayerPosition,
-    /// All directories below the root.
-    directories: BTreeMap<PathBuf, LayerDirectory>,
+    /// All directories below the root. Paths would compare part by part, which is slow.
+    directories: BTreeMap<OsString, LayerDirectory>,
     directory_memory: usize,
     has_implicit_directories: bool,
     has_followed_links: bool,
@@ -79,16 +82,20 @@ impl LayerTree {
             has_implicit_directories: false,
             has_followed_links: false,
         };
-        let mut reader = TarReader::new(archive);
-        while let Some(entry) = reader.next_entry()? {
-            let end_of_name = &entry.name[entry.name.len().saturating_sub(100)..];
-            tree.add(&entry, &mut reader)
-                .with_context(|| String::from_utf8_lossy(end_of_name).into_owned())?;
-        }
+        let (mut reader, root) = (TarReader::new(archive), tree.root.try_clone()?);
+        std::thread::scope(|scope| {
+            let mut writers = SmallFileWriters::new(scope, &root);
+            while let Some(entry) = reader.next_entry()? {
+                tree.add(&entry, &mut reader, &mut writers)
+                    .with_context(|| entry.end_of_name())?;
+            }
+            tree.await_files(&mut writers)
+        })?;
+
         // Last, since each new entry changes its directory's time.
         for (name, directory) in &tree.directories {
             if let Some(times) = &directory.times {
-                fs::utimensat(&tree.root, name, times, NO_FOLLOW)?;
+                fs::utimensat(&tree.root, Path::new(name), times, NO_FOLLOW)?;
             }
         }
         Ok(tree)
@@ -106,14 +113,38 @@ impl LayerTree {
         fs::rename(&self.path, target).context("cannot move the files into their snapshot")
     }
 
-    fn add(&mut self, entry: &TarEntry, reader: &mut TarReader<impl BufRead>) -> Result<()> {
+    fn await_files(&self, writers: &mut SmallFileWriters<'_, '_>) -> Result<()> {
+        for file in writers.wait()? {
+            file.fill(self.replace(&file.name, || {
+                create_file(&self.root, &file.name, &file.entry)
+            })?)?;
+        }
+        Ok(())
+    }
+
+    fn add(
+        &mut self,
+        entry: &TarEntry,
+        reader: &mut TarReader<impl BufRead>,
+        writers: &mut SmallFileWriters<'_, '_>,
+    ) -> Result<()> {
         let name = relative(&entry.name)?;
         // containerd ignores an entry for the root.
         let Some((parent, last)) = name.parent().zip(name.file_name()) else {
             return Ok(());
         };
+        let is_independent = matches!(
+            entry.kind,
+            TarKind::File | TarKind::Directory | TarKind::Symlink
+        ) && self.has_directory(parent)
+            && !self.has_directory(&name)
+            && !last.as_bytes().starts_with(WHITEOUT);
+        if !is_independent || writers.holds_up(&name) {
+            self.await_files(writers)?;
+        }
         let parent = self.resolve(parent)?;
         let name = parent.join(last);
+
         self.create_parents(&parent)?;
         if let Some(hidden) = last.as_bytes().strip_prefix(WHITEOUT) {
             return self.white_out(&parent, hidden, entry);
@@ -126,25 +157,26 @@ impl LayerTree {
         let device = fs::makedev(entry.device.0, entry.device.1);
         let special = |kind| self.replace(&name, || fs::mknodat(root, &name, kind, mode, device));
         match entry.kind {
-            TarKind::File => {
-                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                let file = self.replace(&name, || fs::openat(root, &name, flags, mode))?;
-                let mut file = File::from(file);
-                reader.copy_content(&mut file)?;
-                // Most files need no more, and this looks up no name.
-                if entry.extended_attributes.is_empty()
-                    && has_owner_and_mode(&fs::fstat(&file)?, entry)
-                {
-                    return Ok(fs::futimens(&file, &times(entry))?);
-                }
+            TarKind::File
+                if entry.size <= small_files::MAX_SIZE && entry.extended_attributes.is_empty() =>
+            {
+                let (entry, mut content) = (entry.clone(), Vec::new());
+                reader.copy_content(&mut content)?;
+                return writers.add(SmallFile {
+                    name,
+                    entry,
+                    content,
+                });
             }
+            TarKind::File => reader
+                .copy_content(&mut self.replace(&name, || create_file(root, &name, entry))?)?,
             TarKind::Directory => {
                 if !self.has_directory(&name) {
                     self.replace(&name, || fs::mkdirat(root, &name, mode))?;
                     self.remember(&name, false)?;
                 }
                 self.directories
-                    .entry(name.clone())
+                    .entry(name.clone().into())
                     .and_modify(|it| it.times = Some(times(entry)));
             }
             TarKind::HardLink => {
@@ -186,7 +218,7 @@ impl LayerTree {
     }
 
     fn has_directory(&self, name: &Path) -> bool {
-        name.as_os_str().is_empty() || self.directories.contains_key(name)
+        name.as_os_str().is_empty() || self.directories.contains_key(name.as_os_str())
     }
 
     fn remember(&mut self, name: &Path, is_implicit: bool) -> Result<()> {
@@ -197,7 +229,7 @@ impl LayerTree {
             "the layer has too many directories"
         );
         self.directories.insert(
-            name.to_owned(),
+            name.into(),
             LayerDirectory {
                 is_implicit,
                 times: None,
@@ -330,6 +362,11 @@ pub(crate) fn relative(name: &[u8]) -> Result<PathBuf> {
         }
     }
     Ok(path)
+}
+
+fn create_file(root: &File, name: &Path, entry: &TarEntry) -> Result<File, Errno> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    fs::openat(root, name, flags, Mode::from_raw_mode(entry.mode & 0o777)).map(File::from)
 }
 
 fn has_owner_and_mode(found: &fs::Stat, entry: &TarEntry) -> bool {

@@ -194,7 +194,7 @@ fn place(inodes: &[Inode]) -> Result<Vec<InodePlace>> {
 /// The bytes of a directory or a link. Their length does not depend on `places`.
 fn content(inodes: &[Inode], places: &[InodePlace], number: usize) -> Vec<u8> {
     let children = match &inodes[number].body {
-        InodeBody::Directory { children, .. } => children,
+        InodeBody::Directory { children } => children,
         InodeBody::Symlink(target) => return target.clone(),
         _ => return Vec::new(),
     };

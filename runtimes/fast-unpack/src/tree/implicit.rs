@@ -24,6 +24,7 @@ impl LayerTree {
         let mut with_setgid = HashSet::new();
         // Parents sort before their children.
         for (name, directory) in self.directories.iter().filter(|(_, it)| it.is_implicit) {
+            let name = Path::new(name);
             let context = || format!("the directory {} has no entry", name.display());
             let has_later_entry = directory.times.is_some();
             let Some(source) = find(name, lower).with_context(context)? else {
@@ -36,7 +37,7 @@ impl LayerTree {
             };
             let (path, found) = (self.path.join(name), source.symlink_metadata()?);
             if Mode::from_raw_mode(found.mode()).contains(Mode::SGID) {
-                with_setgid.insert(Some(name.as_path()));
+                with_setgid.insert(Some(name));
             }
             copy_attributes(&source, &path).with_context(context)?;
             if has_later_entry {

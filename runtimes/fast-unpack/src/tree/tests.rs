@@ -214,3 +214,23 @@ fn seeded_layers_with_links_neither_change_nor_read_anything_outside_their_trees
     assert!(followed > 100, "{followed}");
     assert_eq!(place.path().read_dir().unwrap().count(), 1 + 2 * 2000);
 }
+
+#[test]
+fn entries_that_depend_on_small_files_keep_their_order() {
+    let place = tempfile::tempdir().unwrap();
+    let mut archive = entry(Directory, "d", "");
+    for version in ["old", "new"] {
+        for number in 0..1000 {
+            archive.extend(entry(Regular, &format!("d/{number}"), version));
+        }
+        archive.extend(entry(Link, version, "d/999"));
+    }
+    archive.extend(entry(Symlink, "d/998", "../old"));
+    archive.extend([entry(Regular, "last", "file"), entry(Directory, "last", "")].concat());
+    let path = place.path().join("tree");
+    LayerTree::extract(&archive[..], path.clone(), LayerPosition::Upper).unwrap();
+    let read = |name: &str| std::fs::read_to_string(path.join(name)).unwrap();
+    assert!((0..998).all(|number| read(&format!("d/{number}")) == "new"));
+    assert_eq!(["old", "new", "d/998"].map(read), ["old", "new", "old"]);
+    assert!(path.join("last").is_dir());
+}
