@@ -23,7 +23,11 @@ pub trait ObservedDownload: Debug + Send + Sync {
     /// A pass-through calls this again for each range.
     fn observe(&self, waits: Arc<DownloadWaits>);
 
+    /// Counts bytes that were kept.
     fn received(&self, source: ByteSource, bytes: u64);
+
+    /// Counts all bytes that a registry sends, also those that it repeats after a broken connection.
+    fn registry_sent(&self, bytes: u64);
 
     /// The download has all pieces.
     fn completed(&self);

@@ -622,6 +622,7 @@ impl UpstreamRangeReader {
     /// Reports received bytes in batches, and the last ones before their piece.
     async fn received(&mut self, bytes: u64) {
         self.span.count("darner.bytes", bytes);
+        self.context.meter.registry_sent(bytes);
         self.measured.received(bytes);
         self.unreported += bytes;
         let due = self

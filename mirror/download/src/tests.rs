@@ -30,7 +30,9 @@ impl DownloadObserver for Unobserved {
 impl ObservedDownload for Unobserved {
     fn observe(&self, _: Arc<waits::DownloadWaits>) {}
     fn received(&self, _: ByteSource, _: u64) {}
+    fn registry_sent(&self, _: u64) {}
     fn completed(&self) {}
+
     fn end(&self) {}
 }
 

@@ -293,6 +293,40 @@ fn savings_match_the_registry_s_own_count_and_survive_a_crash_of_the_manager() {
 }
 
 #[test]
+fn savings_count_the_bytes_that_a_registry_repeats_after_a_broken_connection() {
+    scene::run("answers_repeated_bytes", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = start(scene, &upstream, &["node-1"], |_, it| it).await?;
+        let image = &upstream.images.middle;
+        let layer = image
+            .blobs
+            .iter()
+            .max_by_key(|it| it.size)
+            .context("no layer")?;
+        let name = layer.digest.to_string();
+        upstream.rule(
+            InjectionRule::new(&name, InjectedFault::Cut(layer.size / 2))
+                .method(reqwest::Method::GET)
+                .times(1),
+        );
+        upstream.rule(InjectionRule::new(&name, InjectedFault::IgnoreRange));
+        cluster.pull_everywhere(image).await?;
+        // A reset connection may lose its last bytes.
+        let least = image.bytes() + layer.size / 4;
+        let savings = until(scene, "savings", |it| {
+            it["total"]["upstream_bytes"].as_u64() > Some(least)
+        })
+        .await?;
+        let sent = upstream.request_log().blob_bytes(image);
+        ensure!(
+            savings["total"]["upstream_bytes"].as_u64() <= Some(sent),
+            "{sent}: {savings}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
 fn a_disk_lists_its_images_models_and_files_by_size() {
     scene::run("answers_disk", async |scene| {
         const FILE_BYTES: usize = 100_000;

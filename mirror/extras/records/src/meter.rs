@@ -53,6 +53,7 @@ struct DownloadMeterState {
     waits: Arc<DownloadWaits>,
     earlier_waits: NamedWaits,
     bytes: SourceBytes,
+    sent_by_registry: u64,
     /// Concurrent pass-throughs of one content share a meter.
     users: usize,
     is_preheat: bool,
@@ -126,7 +127,7 @@ impl PullRecorder {
         for meter in latest.filter(|meter| meter.began_at >= since) {
             let mut state = meter.state.lock();
             if !std::mem::replace(&mut state.is_preheat, true) && state.ended_at.is_some() {
-                ended.push((meter.clone(), state.bytes));
+                ended.push((meter.clone(), state.fetched()));
             }
         }
         drop(meters);
@@ -177,12 +178,20 @@ impl ObservedDownload for MeteredDownload {
         let Some((bytes, preheated)) = self.recorder.0.meters.lock().release(&self.meter) else {
             return;
         };
+        let discarded = bytes
+            .registry
+            .saturating_sub(self.meter.state.lock().bytes.registry);
+        self.recorder.0.metrics.discarded(discarded);
         self.recorder.add_download(&self.meter, bytes, preheated);
     }
 
     fn received(&self, source: ByteSource, bytes: u64) {
         self.meter.state.lock().bytes[source] += bytes;
         self.recorder.0.metrics.received(source, bytes);
+    }
+
+    fn registry_sent(&self, bytes: u64) {
+        self.meter.state.lock().sent_by_registry += bytes;
     }
 
     fn observe(&self, waits: Arc<DownloadWaits>) {
@@ -220,8 +229,18 @@ impl RecentMeters {
         {
             self.by_content.remove(&oldest.key);
         }
-        let preheated = state.is_preheat.then_some(state.bytes);
-        Some((state.bytes, preheated.unwrap_or_default()))
+        let preheated = state.is_preheat.then_some(state.fetched());
+        Some((state.fetched(), preheated.unwrap_or_default()))
+    }
+}
+
+impl DownloadMeterState {
+    /// What the download has cost, which may be more than it has kept.
+    fn fetched(&self) -> SourceBytes {
+        SourceBytes {
+            registry: self.bytes.registry.max(self.sent_by_registry),
+            ..self.bytes
+        }
     }
 }
 

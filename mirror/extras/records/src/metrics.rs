@@ -121,6 +121,11 @@ impl PullMetrics {
         self.savings_preheat_upstream.inc_by(bytes.registry);
     }
 
+    /// A registry has sent these bytes in vain.
+    pub(crate) fn discarded(&self, bytes: u64) {
+        self.savings_upstream.inc_by(bytes);
+    }
+
     pub(crate) fn received(&self, source: ByteSource, bytes: u64) {
         if source == ByteSource::Registry {
             self.savings_upstream.inc_by(bytes);
