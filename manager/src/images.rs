@@ -19,6 +19,8 @@ mod digest_prefix;
 mod evidence;
 pub mod outage;
 pub(crate) mod rollout;
+mod shared_entries;
+
 #[cfg(test)]
 pub(crate) mod tests;
 mod views;

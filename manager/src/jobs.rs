@@ -189,9 +189,15 @@ impl Jobs {
         self.shared.pins.lock().pins_of(key)
     }
 
-    /// Repeats the orders of all pins for a node that registers: it may have restarted, or lost its store.
-    pub fn registered(&self, key: &MemberKey) {
+    /// Repeats the orders of all pins for a node that may have lost images.
+    pub fn repeat_pins(&self, key: &MemberKey) {
         self.shared.pins.lock().forget(key);
+    }
+
+    /// A node that registers may have restarted, or lost its store.
+    pub fn registered(&self, key: &MemberKey) {
+        self.repeat_pins(key);
+
         self.shared.tag_checks.lock().heard(now_ms(), key.role);
     }
 
@@ -392,6 +398,13 @@ impl Jobs {
         self.shared
             .members
             .with_state(|members| hosts(members).any(has))
+    }
+
+    /// A warning if no node has the target label. Nodes that join with it find the content on the seeds.
+    fn unlabelled(&self, to: &str) -> Option<String> {
+        let to = to.parse().ok()?;
+        (!self.is_known(&to))
+            .then(|| format!("no node has the label {to}: only the seeds load the content"))
     }
 
     /// The target nodes by name, absent ones too: whether each is a seed, and its presence.

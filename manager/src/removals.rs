@@ -164,6 +164,12 @@ impl Removals {
         }
     }
 
+    /// Whether a node that has carried out the removals up to `done` has removed anything since its last keep-alive.
+    pub fn is_news(&self, key: &MemberKey, done: u64) -> bool {
+        let board = self.shared.board.lock();
+        board.done.get(key).is_some_and(|before| *before < done)
+    }
+
     /// Creates a removal for every node.
     ///
     /// # Errors

@@ -219,6 +219,9 @@ impl Manager for ManagerService {
             let shortcomings = shortcoming::from_wire(request.shortcomings);
             self.counters.report_shortcomings(key.clone(), shortcomings);
         }
+        if self.removals.is_news(&key, request.removed) {
+            self.jobs.repeat_pins(&key);
+        }
         let removals = if known {
             self.removals.keep_alive(&key, request.removed)
         } else {

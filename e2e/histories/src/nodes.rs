@@ -214,7 +214,7 @@ impl AgingNodes {
                 cluster: String::new(),
                 is_up: true,
                 has_scheduler: true,
-                report: Some(Arc::new(report)),
+                report: Some(Arc::new(report.into())),
             })
         };
         self.members.iter().map(node).collect()

@@ -57,7 +57,7 @@ pub struct ImagePin {
     pub done: usize,
     /// Items that the container runtime has.
     pub unpacked: usize,
-    /// The error of one failed item.
+    /// The error of one failed item, or that no node has the target label.
     pub why: Option<String>,
     /// The selected nodes that are down, away or at another manager, in one line.
     pub unconfirmed: Option<String>,

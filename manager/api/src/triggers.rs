@@ -41,7 +41,7 @@ pub struct Schedule {
     pub last_ms: Option<i64>,
     /// The job that it created last.
     pub last_job: Option<String>,
-    /// Why the last run created no job, or that no node has the target label.
+    /// Why the last run created no job or has failed, or that no node has the target label.
     pub trouble: Option<String>,
     /// Counts changes; it is the `ETag`.
     #[serde(skip)]

@@ -15,7 +15,7 @@ use super::layout::{
 };
 use super::picture::heat::{HeatRow, heat};
 use super::search::{Filter, ListQuery, SortKeys, link};
-use super::{jobs, outage, rollout, text};
+use super::{jobs, rollout, text};
 use crate::operations::page::Page as PageQuery;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
@@ -39,11 +39,8 @@ pub(super) async fn list(
     visit: PageVisit,
     listing: Result<ListQuery<ImageQuery>, Problem>,
 ) -> Response {
-    let forecast = outage::ForecastOfVisit::default();
     visit
-        .search(&api, listing, move |api, visit, listing| {
-            let forecast = forecast.clone();
-            async move {
+        .search(&api, listing, |api, visit, listing| async move {
             let read = |query| async {
                 let list = operations::images::list_reported(&api, visit.authorized()?, query)?;
                 Ok(List {
@@ -54,27 +51,21 @@ pub(super) async fn list(
             let images = listing.load(SORTS, read).await?;
             let left_off = api.images.with_state(|catalog| catalog.left_off());
             let unreported = operations::images::unreported(&api).len();
-            let name = listing.query.name.clone();
-            let details = name.as_ref().map_or("/outage".to_owned(), |name| link("/outage", "name", name));
-            let forecast = match unreported {
-                0 => Some(forecast.get(&api, &visit, name).await?).filter(|it| it.images > 0),
-                _ => None,
-            };
+                        let forecast = listing.query.name.as_ref().map_or("/outage".to_owned(), |name| link("/outage", "name", name));
+
             Ok(ConsolePage {
                 title: "Images".to_owned(),
                 actions: html! {
-                    (secondary_action("/rollout", "Check a rollout"))
+                                        (secondary_action("/rollout", "Check a rollout"))
+                    (secondary_action(&forecast, "Forecast an outage"))
+
                     @if visit.may(operations::removals::list) { (secondary_action("/removals", "Removals")) }
                     @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) }
                 },
                 filters: listing.filters(FILTERS),
-                main: html! {
-                    @if let Some(forecast) = forecast { (outage::answer(forecast, &html! { a href=(details) { "Causes and warnings" } })) }
-                    (image_table(&images, left_off, unreported, &listing))
-                },
+                main: image_table(&images, left_off, unreported, &listing),
                 ..ConsolePage::default()
-            })
-            }
+                        })
         })
         .await
 }

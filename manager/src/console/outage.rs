@@ -29,10 +29,10 @@ pub(super) struct OutageSearch {
 
 /// A page is updated twice a second, and a forecast visits every image on every node. So a visit computes it once.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ForecastOfVisit(Arc<OnceCell<OutageForecast>>);
+struct ForecastOfVisit(Arc<OnceCell<OutageForecast>>);
 
 impl ForecastOfVisit {
-    pub(super) async fn get(
+    async fn get(
         &self,
         api: &Api,
         visit: &PageVisit,
@@ -72,7 +72,7 @@ async fn page(
         title: "Registry outage".to_owned(),
         filters: listing.filters(FILTERS),
         main: html! {
-            (answer(forecast, &html! {}))
+            (banner(tone(forecast.verdict), "In a registry outage", &html! { (forecast.summary) "." }))
             p { "This predicts a pull on a new node, without credentials, if the registries had failed when you loaded the page." }
             @if !forecast.preloaded.is_empty() { p { strong { "Preloaded on all nodes, so not counted: " } (forecast.preloaded.join(", ")) } }
             @for warning in &forecast.warnings { p { strong { "Warning: " } (warning.text) } }
@@ -81,15 +81,6 @@ async fn page(
         },
         ..ConsolePage::default()
     })
-}
-
-/// The verdict in one line, followed by `link`.
-pub(super) fn answer(forecast: &OutageForecast, link: &Markup) -> Markup {
-    banner(
-        tone(forecast.verdict),
-        "In a registry outage",
-        &html! { (forecast.summary) ". " (link) },
-    )
 }
 
 fn tone(verdict: OutageVerdict) -> BadgeTone {

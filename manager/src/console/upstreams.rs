@@ -47,7 +47,9 @@ pub(super) async fn show(
                 actions: html! { @if visit.may(operations::clusters::replace) { (secondary_action("/clusters/default", "Configure registries")) } },
                 main: html! {
                     (registries(&page.items, &listing))
-                    (next_page_link(&listing.path(), page.next.as_deref()))
+                                        (next_page_link(&listing.path(), page.next.as_deref()))
+                    p.note { "Each node counts since its start, manifests and tokens included. " a href="/savings" { "Savings" } " has the layers of any period." }
+
                     @if !upstreams.is_empty() { (charts(&api, upstreams, listing.query.span)) }
                     @for sum in &sums { (summed_hosts(sum)) }
                 },

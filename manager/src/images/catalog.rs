@@ -13,9 +13,10 @@ use darner_proto::holdings::{
     MAX_FACTS, MAX_HELD, MAX_IMAGES, RuntimeImages,
 };
 use darner_proto::name::{Repository, Tag};
-use darner_proto::outage::report::OutageReport;
 
+use super::outage::KeptReport;
 use super::outage::received::ReceivedOutageReport;
+use super::shared_entries::{KeptRuntimeImages, SharedEntries};
 use crate::membership::MemberKey;
 
 /// Maximum number of images; further ones are ignored.
@@ -41,8 +42,10 @@ pub struct Catalog {
     pub(super) node_ids: BTreeMap<MemberKey, NodeId>,
     pub(super) nodes: HashMap<NodeId, CatalogNode>,
     /// The last reports for the forecast of the nodes that are away or down.
-    absent: BTreeMap<MemberKey, Arc<OutageReport>>,
+    absent: BTreeMap<MemberKey, Arc<KeptReport>>,
+    shared: SharedEntries,
     last_image: ImageId,
+
     last_node: NodeId,
 }
 
@@ -54,7 +57,7 @@ pub(super) struct CatalogNode {
     pub(super) is_listed: bool,
     pub(super) images: BTreeSet<ImageId>,
     pub(super) left_off: u32,
-    runtime: RuntimeImages,
+    runtime: KeptRuntimeImages,
     outage: ReceivedOutageReport,
 }
 
@@ -97,12 +100,17 @@ impl Catalog {
             node.is_listed |= report.held.len() < MAX_HELD;
             node.left_off = report.omitted;
             if let Some(runtime) = report.runtime {
-                node.runtime = runtime;
+                node.runtime = KeptRuntimeImages::new(runtime, &mut self.shared);
             }
             if let Some(changes) = report.runtime_changes {
-                node.runtime.apply(changes);
+                let mut runtime = node.runtime.unpack();
+                runtime.apply(changes);
+                node.runtime = KeptRuntimeImages::new(runtime, &mut self.shared);
             }
-            if !node.outage.update(report.outage, report.outage_changes) {
+            if !node
+                .outage
+                .update(report.outage, report.outage_changes, &mut self.shared)
+            {
                 self.forget(key);
                 return again;
             }
@@ -143,17 +151,17 @@ impl Catalog {
     }
 
     /// The images of a node's containerd, private ones included.
-    pub(super) fn runtime_images(&self, key: &MemberKey) -> Option<&RuntimeImages> {
-        Some(&self.nodes.get(self.node_ids.get(key)?)?.runtime)
+    pub(super) fn runtime_images(&self, key: &MemberKey) -> Option<RuntimeImages> {
+        Some(self.nodes.get(self.node_ids.get(key)?)?.runtime.unpack())
     }
 
     /// `None` for a node that has not reported yet.
-    pub fn outage_report(&self, key: &MemberKey) -> Option<Arc<OutageReport>> {
+    pub fn outage_report(&self, key: &MemberKey) -> Option<Arc<KeptReport>> {
         self.nodes.get(self.node_ids.get(key)?)?.outage.whole()
     }
 
     /// `None` if the node has gone before this manager has started.
-    pub fn outage_report_of_absent(&self, key: &MemberKey) -> Option<Arc<OutageReport>> {
+    pub fn outage_report_of_absent(&self, key: &MemberKey) -> Option<Arc<KeptReport>> {
         self.absent.get(key).cloned()
     }
 
@@ -168,8 +176,7 @@ impl Catalog {
     }
 
     pub(super) fn has_runtime_images(&self) -> bool {
-        let mut lists = self.nodes.values().map(|node| &node.runtime);
-        lists.any(|it| !it.whole.is_empty() || !it.without_layers.is_empty())
+        self.nodes.values().any(|node| !node.runtime.is_empty())
     }
 
     /// Drops all nodes that are not members.
@@ -179,6 +186,7 @@ impl Catalog {
         for key in left {
             self.forget(&key);
         }
+        self.shared.drop_unused();
     }
 
     /// The number of nodes that have reported.
@@ -216,7 +224,7 @@ impl Catalog {
             is_listed: false,
             images: BTreeSet::new(),
             left_off: 0,
-            runtime: RuntimeImages::default(),
+            runtime: KeptRuntimeImages::default(),
             outage: ReceivedOutageReport::default(),
         };
         self.nodes.insert(self.last_node, node);

@@ -8,6 +8,8 @@
 
 mod cluster;
 mod image;
+mod kept;
+
 mod obstacle;
 pub(super) mod received;
 mod repository;
@@ -23,13 +25,13 @@ use darner_api::pulls::views::count_text;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
-use darner_proto::outage::report::OutageReport;
 use darner_proto::outage::scope::is_listed;
 
 use super::Visibility;
 use crate::membership::MemberKey;
 use cluster::ClusterReports;
 use image::ImageCover;
+pub use kept::KeptReport;
 use obstacle::Obstacle;
 
 const ASSUMPTION: &str =
@@ -43,7 +45,7 @@ pub struct ForecastNode {
     /// A node that is down gives out nothing, but its last report keeps its images in the list.
     pub is_up: bool,
     pub has_scheduler: bool,
-    pub report: Option<Arc<OutageReport>>,
+    pub report: Option<Arc<KeptReport>>,
 }
 
 #[derive(Debug, Clone)]
@@ -65,10 +67,10 @@ pub struct BypassedImage {
 
 /// The result for one name in one cluster.
 #[derive(Debug, Clone)]
-struct NameForecast<'a> {
+struct NameForecast {
     /// The name, or only the digest if no node knows a name.
     text: String,
-    repository: Option<&'a Repository>,
+    repository: Option<Repository>,
     digest: Option<Digest>,
     is_private: bool,
     is_in_use: bool,
@@ -126,7 +128,7 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
 }
 
 /// Sorted by name. Clusters share nothing, so a name gets the worst result among those that have it.
-fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast<'_>> {
+fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast> {
     let mut clusters = BTreeMap::<&str, Vec<_>>::new();
     for node in &question.nodes {
         clusters.entry(&node.cluster).or_default().push(node);
@@ -142,7 +144,7 @@ fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast<'_>> {
         let is_held = matches!(name.reference, Reference::Digest(it) if digests.contains(&it));
         if !is_held && held.insert(name.to_string()) {
             names.push(NameForecast {
-                repository: Some(&name.repository),
+                repository: Some(name.repository.clone()),
                 is_private: *is_private,
                 ..NameForecast::failing(name.to_string(), Obstacle::Bypassed)
             });
@@ -160,7 +162,7 @@ fn part_of_repository(wanted: &str) -> Option<&str> {
     Some(reference.map_or(wanted, |at| &wanted[..slash + at]))
 }
 
-impl NameForecast<'_> {
+impl NameForecast {
     /// An image that a runtime has, and of which the mirrors know little.
     fn failing(text: String, obstacle: Obstacle) -> Self {
         Self {
@@ -191,7 +193,7 @@ impl NameForecast<'_> {
             rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
         };
         let last = wanted.rsplit('/').next().unwrap_or(wanted);
-        match (self.repository, wanted.split_once('@')) {
+        match (&self.repository, wanted.split_once('@')) {
             (Some(repository), _) if wanted.contains('*') => {
                 is_listed(wanted.parse().ok().as_slice(), repository)
             }

@@ -415,3 +415,28 @@ fn an_image_has_a_size_once_a_node_holds_all_of_it() {
     let if_private = |name: &str| catalog.size_if_held(&name.parse().unwrap(), None, true);
     assert_eq!(["team/app", "team/open"].map(if_private), [Some(600), None]);
 }
+
+#[test]
+fn a_shared_layer_counts_on_the_holders_of_all_its_images() {
+    let (mut catalog, mut on_base) = (Catalog::default(), ImageFacts::clone(&facts("other")));
+    on_base.blobs[1] = facts("app").blobs[1];
+    let all = [true; 3];
+    catalog.apply(
+        &node("a"),
+        full_report(
+            vec![held("app", "team/app", false, &all)],
+            vec![facts("app")],
+        ),
+    );
+    catalog.apply(
+        &node("b"),
+        full_report(
+            vec![held("other", "team/other", true, &all)],
+            vec![Arc::new(on_base)],
+        ),
+    );
+    for (visibility, expected) in [(Visibility::All, [1, 2, 1]), (Visibility::Public, [1; 3])] {
+        let blobs = catalog.image(visibility, &digest("app")).unwrap().blobs;
+        assert_eq!(Vec::from_iter(blobs.iter().map(|it| it.nodes)), expected);
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! Private images are included only for users with [`Visibility::All`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use darner_proto::blocked::{Blocked, RepositorySpellings};
@@ -14,7 +14,7 @@ use darner_proto::oci::ImageName;
 use darner_proto::pulls::display_name;
 
 use super::DigestPrefix;
-use super::catalog::{Catalog, CatalogImage};
+use super::catalog::{Catalog, CatalogImage, NodeId};
 use crate::membership::MemberKey;
 
 /// Which images a user can see.
@@ -201,7 +201,8 @@ impl Catalog {
         let facts = images.iter().find_map(|image| image.facts.as_ref());
         let holders = self.holders(visibility, digest);
         let blobs = facts.map_or(&[][..], |facts| &facts.blobs);
-        let held = |at: usize| holders.iter().filter(|one| one.blob_mask[at]).count();
+        let copies = self.copies(visibility, blobs);
+
         Some(CatalogImageView {
             digest: *digest,
             private: first.key.private,
@@ -209,16 +210,40 @@ impl Catalog {
             platform: facts
                 .map(|facts| facts.platform.clone())
                 .unwrap_or_default(),
-            blobs: (0..)
-                .zip(blobs)
-                .map(|(at, blob)| CatalogBlobView {
+            blobs: blobs
+                .iter()
+                .map(|blob| CatalogBlobView {
                     blob: *blob,
-                    nodes: held(at),
+                    nodes: copies.get(&blob.digest).map_or(0, HashSet::len),
                 })
                 .collect(),
             nodes: holders.len(),
             complete: holders.iter().filter(|one| one.is_complete()).count(),
         })
+    }
+
+    /// The nodes that hold each blob, as a part of any image.
+    fn copies(
+        &self,
+        visibility: Visibility,
+        blobs: &[HeldImageBlob],
+    ) -> HashMap<Digest, HashSet<NodeId>> {
+        let mut copies =
+            HashMap::<_, HashSet<_>>::from_iter(blobs.iter().map(|it| (it.digest, HashSet::new())));
+        for image in self.images.values().filter(|it| visibility.includes(it)) {
+            for (at, blob) in image.facts.iter().flat_map(|it| &it.blobs).enumerate() {
+                if let Some(nodes) = copies.get_mut(&blob.digest) {
+                    nodes.extend(
+                        image
+                            .holders
+                            .iter()
+                            .filter(|it| it.1.has(at))
+                            .map(|it| *it.0),
+                    );
+                }
+            }
+        }
+        copies
     }
 
     /// The blobs of a public or private image, if a node has reported them.

@@ -267,6 +267,7 @@ impl Pins {
         let Ok(request) = JobRequest::of(&pin.job) else {
             return pin;
         };
+        let unlabelled = self.jobs.unlabelled(&pin.job.to);
         let (mut heard, mut unheard) = (BTreeSet::new(), Vec::new());
         let labels = self.jobs.shared.node_labels.lock();
         for (host, cause) in nodes
@@ -292,7 +293,7 @@ impl Pins {
             total: (heard.len() + unheard.len()) * request.images.len(),
             done: count(|item| item.state == ItemState::Done),
             unpacked: count(|item| item.unpack == Some(UnpackStage::Unpacked)),
-            why: items.iter().find_map(|item| item.failure()),
+            why: items.iter().find_map(|item| item.failure()).or(unlabelled),
             unconfirmed: summarise(unheard),
             items: with_items.then(|| items.iter().copied().cloned().collect()),
             ..pin

@@ -9,6 +9,7 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use darner_api::jobs::JobPhase;
 use darner_api::name::Name;
 use darner_api::plan::JobPlan;
 use darner_api::triggers::Schedule;
@@ -64,7 +65,11 @@ impl Schedules {
     /// The database cannot be read.
     pub async fn list(&self, after: &str, limit: i64) -> Result<Vec<Schedule>, DatabaseError> {
         let found = TABLE.list(&self.database, after, limit, schedule).await?;
-        Ok(found.into_iter().map(Schedule::without_secrets).collect())
+        let mut shown = Vec::new();
+        for schedule in found {
+            shown.push(self.shown(schedule).await?);
+        }
+        Ok(shown)
     }
 
     /// Reads a schedule, without secrets.
@@ -72,8 +77,10 @@ impl Schedules {
     /// # Errors
     /// The database cannot be read.
     pub async fn get(&self, name: &Name) -> Result<Option<Schedule>, DatabaseError> {
-        let found = TABLE.get(&self.database, name, schedule).await?;
-        Ok(found.map(Schedule::without_secrets))
+        match TABLE.get(&self.database, name, schedule).await? {
+            Some(found) => self.shown(found).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Creates a schedule.
@@ -94,7 +101,7 @@ impl Schedules {
                 .bind(json(&settings.plan)?)
                 .bind(change.actor.to_owned())
                 .bind(settings.next())
-                .bind(self.unlabelled(&settings.plan));
+                .bind(self.jobs.unlabelled(&settings.plan.to));
             query.execute(&mut **tx).await.map(drop)
         };
         let detail = settings.to_string();
@@ -117,7 +124,7 @@ impl Schedules {
                 .bind(settings.cron.to_string())
                 .bind(json(&settings.plan)?)
                 .bind(settings.next())
-                .bind(self.unlabelled(&settings.plan))
+                .bind(self.jobs.unlabelled(&settings.plan.to))
                 .bind(change.name.as_str().to_owned());
             query.execute(&mut **tx).await.map(drop)
         };
@@ -228,7 +235,7 @@ impl Schedules {
             Err(why) => tracing::warn!(name, why, "a schedule created no job"),
         }
         let trouble = match result {
-            Ok(_) => self.unlabelled(&schedule.job),
+            Ok(_) => self.jobs.unlabelled(&schedule.job.to),
             Err(why) => Some(why.to_owned()),
         };
         let sql = "UPDATE schedule SET next = $1, last = $2, last_job = COALESCE($3, last_job),
@@ -247,12 +254,16 @@ impl Schedules {
         tx.commit(&self.database).await
     }
 
-    /// A warning if no node has the target label. The job runs nevertheless: nodes with that label
-    /// find the content on the seeds once they join.
-    fn unlabelled(&self, plan: &JobPlan) -> Option<String> {
-        let to = plan.to.parse().ok()?;
-        (!self.jobs.is_known(&to))
-            .then(|| format!("no node has the label {to}: only the seeds load the content"))
+    /// Hides secrets, and adds why the last job has failed.
+    async fn shown(&self, mut schedule: Schedule) -> Result<Schedule, DatabaseError> {
+        if let (None, Some(id)) = (&schedule.trouble, &schedule.last_job)
+            && let Some(job) = self.jobs.get(id).await?
+            && job.phase() == JobPhase::Failed
+        {
+            let why = job.without_secrets().summary().why.unwrap_or_default();
+            schedule.trouble = Some(format!("the last job has failed: {why}"));
+        }
+        Ok(schedule.without_secrets())
     }
 
     fn schedules(

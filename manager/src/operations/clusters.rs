@@ -52,7 +52,7 @@ pub(crate) async fn create(
         members,
         rules,
     };
-    let change = ResourceChange::new(&caller, name);
+    let change = ResourceChange::new(&caller, name)?;
     let outcome = api
         .clusters
         .create(change.for_database(), &settings, passwords.into());

@@ -193,7 +193,7 @@ fn has_gossip(api: &Api, facts: &HealthFacts) -> bool {
             .iter()
             .filter_map(|key| catalog.outage_report(key))
             .peekable();
-        reports.peek().is_some() && reports.all(|it| it.has_gossip)
+        reports.peek().is_some() && reports.all(|it| it.head.has_gossip)
     })
 }
 

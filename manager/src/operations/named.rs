@@ -18,12 +18,10 @@ pub(crate) struct ResourceChange {
 }
 
 impl ResourceChange {
-    pub(crate) fn new(caller: &ApiCaller, name: Name) -> Self {
-        Self {
-            actor: caller.actor(),
-            name,
-            expected: None,
-        }
+    /// The creation of a resource.
+    pub(crate) fn new(caller: &ApiCaller, name: Name) -> Result<Self, Problem> {
+        check_new(&name)?;
+        Self::in_path(caller, name.as_str(), None)
     }
 
     /// A change of the resource that a path names.
@@ -33,8 +31,9 @@ impl ResourceChange {
         expected: Option<i64>,
     ) -> Result<Self, Problem> {
         Ok(Self {
+            actor: caller.actor(),
+            name: name_in_path(name)?,
             expected,
-            ..Self::new(caller, name_in_path(name)?)
         })
     }
 
@@ -60,6 +59,14 @@ impl ResourceChange {
                 "the limit is reached: remove a {kind} first"
             ))),
         }
+    }
+}
+
+/// Browsers drop such a part from a path, so the console could never remove it.
+pub(crate) fn check_new(name: &Name) -> Result<(), Problem> {
+    match name.as_str() {
+        "." | ".." => Err(Problem::bad_request("name: needs a letter or a digit")),
+        _ => Ok(()),
     }
 }
 

@@ -30,6 +30,7 @@ pub(crate) async fn list(
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/users", tag = "people", request_body = NewUser,
     responses((status = 201, body = Account), (status = 409, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn create(api: &Api, caller: Admin, new: NewUser) -> Result<Account, Problem> {
+    super::named::check_new(&new.name)?;
     let password = api.passwords.hash(&Secret::new(new.password)).await?;
     let created = accounts::create(
         &api.database,

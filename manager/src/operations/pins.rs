@@ -31,7 +31,7 @@ pub(crate) async fn create(api: &Api, caller: Operator, new: NewPin) -> Result<I
         job: new.job,
         check_every_seconds: new.check_every_seconds,
     };
-    let change = ResourceChange::new(&caller, new.name);
+    let change = ResourceChange::new(&caller, new.name)?;
     check(api, &change, Some(&plan))?;
     change.check("pin", api.pins.create(change.for_database(), &plan).await?)?;
     get_or_404(api, &change.name).await

@@ -49,7 +49,7 @@ pub(crate) async fn create(
     new: NewSchedule,
 ) -> Result<Schedule, Problem> {
     let settings = parse_settings(api, &new.cron, new.job)?;
-    let change = ResourceChange::new(&caller, new.name);
+    let change = ResourceChange::new(&caller, new.name)?;
     let outcome = api.schedules.create(change.for_database(), &settings);
     change.check("schedule", outcome.await?)?;
     get_or_404(api, &change.name).await

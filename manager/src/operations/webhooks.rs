@@ -30,7 +30,7 @@ pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<H
     responses((status = 201, body = MadeHook))))]
 pub(crate) async fn create(api: &Api, caller: Admin, new: NewHook) -> Result<MadeHook, Problem> {
     check_webhook(&new.hook).map_err(refused)?;
-    let change = ResourceChange::new(&caller, new.name);
+    let change = ResourceChange::new(&caller, new.name)?;
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
     change.check("webhook", outcome)?;
     let hook = get_or_404(api, &change.name).await?;

@@ -45,13 +45,14 @@ const RINGS: [(&str, &[PullOutcome], u64); 4] = [
 /// A row's numbers and its entries in the indexes.
 const ROW_OVERHEAD: usize = 200;
 pub(super) const RETENTION_MS: u64 = 30 * DAY_HOURS * HOUR_MS;
-/// A node repeats its running pulls every few seconds. One that it has not repeated for this long is not shown.
+/// A node repeats its running pulls every few seconds. One that it has not repeated for this long was interrupted.
 pub(super) const RUNNING_EXPIRY_MS: u64 = 30_000;
 
 /// Records that are compared with one batch of the kubelets' events.
 const MAX_CANDIDATES: u64 = 4096;
 
-const SELECT: &str = "SELECT node, record, namespace, pod, ready_ms, queued_ms, download_ms
+const SELECT: &str =
+    "SELECT node, record, reported_ms, namespace, pod, ready_ms, queued_ms, download_ms
     FROM pull LEFT JOIN pod_wait USING (id, node)";
 const UPSERT: &str = "INSERT INTO pull
     (id, node, ring, ring_offset, reported_ms, name, private, outcome, started_ms, duration_ms, bytes, record) VALUES ?
@@ -144,7 +145,11 @@ fn visible(visibility: Visibility, now_ms: u64) -> SqlConditions {
             "private =",
             (visibility == Visibility::Public).then_some(0_i64),
         )
-        .and_term("(ring <> 'running' OR reported_ms > ?)", Some([fresh]))
+        // A node forgets some requests without bytes, such as those for missing signatures.
+        .and_term(
+            "(ring <> 'running' OR bytes > 0 OR reported_ms > ?)",
+            Some([fresh]),
+        )
 }
 
 pub(super) async fn list(
@@ -170,15 +175,22 @@ pub(super) async fn list(
         .names
         .as_ref()
         .map(|names| names.each_ref().map(|part| containing(part)));
+    let fresh = now_ms.saturating_sub(RUNNING_EXPIRY_MS);
+    let if_asked = |outcome| (filter.outcome == Some(outcome)).then_some([fresh]);
+    let outcome = filter.outcome.filter(|it| *it != PullOutcome::Failed);
     // The ring has an index.
-    let ring = filter
-        .outcome
-        .and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
+    let ring = outcome.and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
     let conditions = visible(visibility, now_ms)
         .and_term("(name LIKE ? ESCAPE '!' OR name LIKE ? ESCAPE '!')", names)
         .and("node =", filter.node.as_ref().map(HostId::as_str))
         .and("ring =", ring.map(|ring| ring.0))
-        .and("outcome =", filter.outcome.map(PullOutcome::as_str))
+                .and("outcome =", outcome.map(PullOutcome::as_str))
+        .and_term("reported_ms > ?", if_asked(PullOutcome::Running))
+        .and_term(
+            "ring IN ('unserved', 'running') AND (outcome = 'failed' OR ring = 'running' AND reported_ms <= ?)",
+            if_asked(PullOutcome::Failed),
+        )
+
         .and_term(
             "ring <> 'checked' AND (ring <> 'running' OR bytes > 0 OR duration_ms >= ?)",
             filter.omits_checks.then_some([MAX_CHECK_MS]),
@@ -188,7 +200,7 @@ pub(super) async fn list(
         .and_term(after, filter.after.map(|(value, id)| [value, id.get()]));
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     let rows = conditions.rows(connection, SELECT, order, limit).await?;
-    let pulls = rows.iter().filter_map(|row| parse(row, visibility));
+    let pulls = rows.iter().filter_map(|row| parse(row, visibility, now_ms));
     Ok(pulls.map(shape).collect())
 }
 
@@ -207,7 +219,7 @@ pub(super) async fn ended_on(
     let rows = fetch(connection, sql, values).await?;
     Ok(rows
         .iter()
-        .filter_map(|row| parse(row, Visibility::All))
+        .filter_map(|row| parse(row, Visibility::All, 0))
         .collect())
 }
 
@@ -230,13 +242,21 @@ pub(super) async fn get(
     let rows = conditions
         .rows(connection, SELECT, "ORDER BY node", 1)
         .await?;
-    Ok(rows.first().and_then(|row| parse(row, visibility)))
+    Ok(rows.first().and_then(|row| parse(row, visibility, now_ms)))
 }
 
 /// `None` for a record that only a later version can read.
-fn parse(row: &AnyRow, visibility: Visibility) -> Option<PullView> {
+fn parse(row: &AnyRow, visibility: Visibility, now_ms: u64) -> Option<PullView> {
     let encoded: Vec<u8> = row.try_get("record").ok()?;
     let record = wire::PullRecord::decode(&encoded[..]).ok()?;
-    let pull = PullView::new(row.try_get("node").ok()?, record.try_into().ok()?);
+    let (node, record): (_, PullRecord) = (row.try_get("node").ok()?, record.try_into().ok()?);
+    let silent_ms =
+        now_ms.saturating_sub(row.try_get::<i64, _>("reported_ms").ok()?.unsigned_abs());
+    let pull = if record.outcome == PullOutcome::Running && silent_ms >= RUNNING_EXPIRY_MS {
+        PullView::interrupted(node, record)
+    } else {
+        PullView::new(node, record)
+    };
+
     Some(pull.with_wait(wait_rows::parse(row, visibility)))
 }

@@ -329,6 +329,14 @@ async fn a_pull_runs_until_it_ends_or_its_node_falls_silent() {
         writer.store(&[running], at).await.unwrap();
     }
     assert_eq!(ids(&history.running(Visibility::All).await.unwrap()), [2]);
+    let failed = PullFilter {
+        outcome: Some(PullOutcome::Failed),
+        ..PullFilter::default()
+    };
+    let failed = history.list(Visibility::All, &failed, 9).await.unwrap();
+    assert_eq!(ids(&failed), [1]);
+    assert!(failed[0].summary.starts_with("Interrupted after"));
+
     writer
         .store(&[report("a", 2, vec![record(2, "r.test/app")])], now_ms())
         .await

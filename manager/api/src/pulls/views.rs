@@ -73,6 +73,22 @@ impl PullView {
         }
     }
 
+    /// A pull that was running when its node last reported it.
+    pub fn interrupted(node: String, mut record: PullRecord) -> Self {
+        (record.outcome, record.detail) = (
+            PullOutcome::Failed,
+            "its node has stopped reporting".to_owned(),
+        );
+        Self {
+            summary: format!(
+                "Interrupted after {}: {}.",
+                duration_text(record.duration_ms),
+                record.detail
+            ),
+            ..Self::new(node, record)
+        }
+    }
+
     pub fn with_wait(mut self, wait: Option<PodWait>) -> Self {
         if let Some(wait) = &wait {
             let after = wait

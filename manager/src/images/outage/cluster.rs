@@ -8,6 +8,7 @@ use darner_proto::outage::choice::TagTrust;
 use darner_proto::outage::report::{OutageReport, RepositoryStanding};
 use darner_proto::outage::scope::is_listed;
 
+use super::kept::KeptStanding;
 use super::repository::RepositoryReports;
 use super::{ForecastNode, NameForecast, Obstacle};
 
@@ -44,13 +45,17 @@ impl ForecastNode {
         self.key.role == Role::Seed
     }
 
+    fn settings(&self) -> Option<&OutageReport> {
+        self.report.as_ref().map(|it| &it.head)
+    }
+
     /// A node of 0.6.0 follows other rules, so its report only names its images.
     fn follows_these_rules(&self) -> bool {
-        self.report.as_ref().is_some_and(|it| it.answers_claims)
+        self.settings().is_some_and(|it| it.answers_claims)
     }
 
     pub(super) fn has_reported_all(&self) -> bool {
-        self.follows_these_rules() && self.report.iter().all(|it| !it.is_truncated)
+        self.follows_these_rules() && self.settings().is_some_and(|it| !it.is_truncated)
     }
 }
 
@@ -58,9 +63,9 @@ impl<'a> ClusterReports<'a> {
     pub(super) fn new(nodes: Vec<&'a ForecastNode>, now_ms: u64) -> Self {
         let up = || nodes.iter().copied().filter(|it| it.is_up);
         let mirrors = || up().filter(|it| !it.is_seed());
-        let mut settings = Vec::from_iter(mirrors().filter_map(|it| it.report.as_deref()));
+        let mut settings = Vec::from_iter(mirrors().filter_map(ForecastNode::settings));
         if settings.is_empty() {
-            settings.extend(nodes.iter().filter_map(|it| it.report.as_deref()));
+            settings.extend(nodes.iter().copied().filter_map(ForecastNode::settings));
         }
         settings.dedup_by_key(|&mut it| {
             (
@@ -75,27 +80,29 @@ impl<'a> ClusterReports<'a> {
             has_seeds: nodes.iter().any(|it| it.is_seed()),
             mirrors: mirrors().count(),
             finds_holders: up()
-                .all(|it| it.has_scheduler || it.report.as_ref().is_some_and(|it| it.has_gossip)),
+                .all(|it| it.has_scheduler || it.settings().is_some_and(|it| it.has_gossip)),
             horizon_ms: now_ms + EXPIRY_MARGIN_MS,
             nodes,
         }
     }
 
     /// Covers the repositories with `part` in their names, and the images without a name.
-    pub(super) fn forecast(&self, part: &str) -> Vec<NameForecast<'a>> {
-        let mut repositories = HashMap::<&Repository, Vec<NodeStanding<'a>>>::new();
+    pub(super) fn forecast(&self, part: &str) -> Vec<NameForecast> {
+        let mut repositories = HashMap::<&Repository, Vec<(&ForecastNode, &KeptStanding)>>::new();
         let mut unnamed = BTreeSet::new();
         for &node in &self.nodes {
             let Some(report) = &node.report else { continue };
             for standing in &report.repositories {
-                let standings = repositories.entry(&standing.repository).or_default();
+                let standings = repositories.entry(standing.repository()).or_default();
                 standings.push((node, standing));
             }
-            unnamed.extend(report.unnamed.iter().copied());
+            unnamed.extend(report.head.unnamed.iter().copied());
         }
         let mut found = Vec::new();
         for (repository, standings) in repositories {
             if repository.to_string().contains(part) {
+                let unpacked = Vec::from_iter(standings.iter().map(|it| (it.0, it.1.unpack())));
+                let standings = unpacked.iter().map(|it| (it.0, &it.1)).collect();
                 found.extend(RepositoryReports::new(self, repository, standings).forecast());
             }
         }
@@ -109,7 +116,7 @@ impl<'a> ClusterReports<'a> {
     }
 
     /// A truncated report has each repository whole or not at all.
-    pub(super) fn has_silent_node(&self, standings: &[NodeStanding<'a>]) -> bool {
+    pub(super) fn has_silent_node(&self, standings: &[NodeStanding<'_>]) -> bool {
         let is_heard = |node: &ForecastNode| {
             node.follows_these_rules() && standings.iter().any(|it| it.0.key == node.key)
         };

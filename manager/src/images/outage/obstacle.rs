@@ -57,9 +57,10 @@ impl Obstacle {
     }
 
     /// The reason and the remedy.
-    pub(super) fn explain(self, found: &NameForecast<'_>) -> (String, String) {
+    pub(super) fn explain(self, found: &NameForecast) -> (String, String) {
         let repository = found
             .repository
+            .as_ref()
             .map_or_else(String::new, |it| it.to_string());
         let (nodes, to, copying) = if found.has_seeds {
             ("mirrors and seeds", " --to seeds", "seeds")

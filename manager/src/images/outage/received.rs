@@ -6,12 +6,15 @@ use darner_proto::holdings::MAX_RUNTIME_IMAGES;
 use darner_proto::outage::changes::OutageReportChanges;
 use darner_proto::outage::report::{MAX_REPORT_BYTES, OutageReport};
 
+use super::KeptReport;
+use crate::images::shared_entries::SharedEntries;
+
 /// A node keeps to [`MAX_REPORT_BYTES`]. The rest is for the time between two parts.
 const MAX_BYTES: usize = 2 * MAX_REPORT_BYTES;
 
 #[derive(Debug, Default)]
 pub(crate) struct ReceivedOutageReport {
-    report: Option<Arc<OutageReport>>,
+    report: Option<Arc<KeptReport>>,
     /// The first report has further parts.
     is_arriving: bool,
     /// The bytes that changes have added since the report was last measured.
@@ -19,7 +22,7 @@ pub(crate) struct ReceivedOutageReport {
 }
 
 impl ReceivedOutageReport {
-    pub(crate) fn whole(&self) -> Option<Arc<OutageReport>> {
+    pub(crate) fn whole(&self) -> Option<Arc<KeptReport>> {
         self.report.clone().filter(|_| !self.is_arriving)
     }
 
@@ -32,23 +35,25 @@ impl ReceivedOutageReport {
         &mut self,
         whole: Option<Arc<OutageReport>>,
         changes: Option<OutageReportChanges>,
+        shared: &mut SharedEntries,
     ) -> bool {
-        if whole.is_some() {
-            (self.report, self.is_arriving) = (whole, false);
+        if let Some(whole) = whole {
+            let kept = KeptReport::new(Arc::unwrap_or_clone(whole), shared);
+            (self.report, self.is_arriving) = (Some(Arc::new(kept)), false);
         }
         let Some(changes) = changes else { return true };
         self.is_arriving = changes.has_more && (self.is_arriving || self.report.is_none());
         self.added_bytes += changes.added.bytes();
         let report = Arc::make_mut(self.report.get_or_insert_default());
-        report.apply(changes);
-        if report.unnamed.len() > MAX_RUNTIME_IMAGES {
+        report.apply(changes, shared);
+        if report.head.unnamed.len() > MAX_RUNTIME_IMAGES {
             return false;
         }
         if self.added_bytes <= MAX_REPORT_BYTES {
             return true;
         }
         self.added_bytes = 0;
-        report.bytes() <= MAX_BYTES
+        report.unpack().bytes() <= MAX_BYTES
     }
 }
 
@@ -86,7 +91,11 @@ mod tests {
         .into_iter()
         .enumerate()
         {
-            assert!(received.update(None, part(number, 1, has_more)));
+            assert!(received.update(
+                None,
+                part(number, 1, has_more),
+                &mut SharedEntries::default()
+            ));
             assert_eq!(received.whole().map(|it| it.repositories.len()), expected);
         }
     }
@@ -94,7 +103,15 @@ mod tests {
     #[test]
     fn changes_may_repeat_for_ever_but_not_grow_a_report_without_bound() {
         let mut received = ReceivedOutageReport::default();
-        assert!((0..6).all(|_| received.update(None, part(0, 5000, false))));
-        assert!(!(1..7).all(|round| received.update(None, part(round * 5000, 5000, false))));
+        assert!((0..6).all(|_| received.update(
+            None,
+            part(0, 5000, false),
+            &mut SharedEntries::default()
+        )));
+        assert!(!(1..7).all(|round| received.update(
+            None,
+            part(round * 5000, 5000, false),
+            &mut SharedEntries::default()
+        )));
     }
 }

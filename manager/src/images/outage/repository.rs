@@ -93,7 +93,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
     }
 
     /// An image is listed by its digest only if no tag resolves to it.
-    pub(super) fn forecast(&self) -> Vec<NameForecast<'a>> {
+    pub(super) fn forecast(&self) -> Vec<NameForecast> {
         let mut tags = BTreeMap::<&Tag, Vec<_>>::new();
         for &(node, standing) in &self.standings {
             for tag in &standing.tags {
@@ -257,7 +257,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         reference: Reference,
         records: &[NodeRecord<'a>],
         pull: PredictedPull,
-    ) -> NameForecast<'a> {
+    ) -> NameForecast {
         let (kind, digest) = (pull.kind, pull.digest);
         let digests = BTreeSet::from_iter(records.iter().map(|it| it.tag.digest).chain([digest]));
         let image = self.images.get(&(kind, digest));
@@ -286,7 +286,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         };
         NameForecast {
             text: ImageName::new(self.repository.clone(), reference).to_string(),
-            repository: Some(self.repository),
+            repository: Some(self.repository.clone()),
             digest: Some(digest).filter(|it| *it != unknown_image()),
             is_private: kind == Private || kind == Public && !self.is_public,
             is_in_use: digests.into_iter().any(is_in_use),

@@ -3,7 +3,7 @@ use darner_proto::holdings::HeldBlobMask;
 use darner_proto::id::Role;
 use darner_proto::outage::report::StandingKind::{Imported, Private, Public};
 use darner_proto::outage::report::{
-    ImageStanding, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
+    ImageStanding, OutageReport, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
 };
 
 use super::*;
@@ -12,7 +12,7 @@ const NOW_MS: u64 = 1_000_000_000;
 const APP: &str = "r.test/team/app:v1";
 
 /// A node's whole copy of an image with two blobs. A higher version was confirmed later.
-fn holding(name: &str, kind: StandingKind, version: u64) -> RepositoryStanding {
+pub(super) fn holding(name: &str, kind: StandingKind, version: u64) -> RepositoryStanding {
     let (name, digest) = (
         name.parse::<ImageName>().unwrap(),
         Digest::sha256(format!("{name}{version}").as_bytes()),
@@ -91,18 +91,21 @@ fn node(
         cluster: "default".to_owned(),
         is_up: true,
         has_scheduler: true,
-        report: Some(Arc::new(OutageReport {
-            open_in_outage: pattern.map(|it| it.parse().unwrap()).into_iter().collect(),
-            repositories: repositories.into(),
-            takes_tags_from_mirrors: true,
-            answers_claims: true,
-            ..OutageReport::default()
-        })),
+        report: Some(Arc::new(
+            OutageReport {
+                open_in_outage: pattern.map(|it| it.parse().unwrap()).into_iter().collect(),
+                repositories: repositories.into(),
+                takes_tags_from_mirrors: true,
+                answers_claims: true,
+                ..OutageReport::default()
+            }
+            .into(),
+        )),
     }
 }
 
 fn reporting(mut node: ForecastNode, change: impl FnOnce(&mut OutageReport)) -> ForecastNode {
-    change(Arc::make_mut(node.report.as_mut().unwrap()));
+    change(&mut Arc::make_mut(node.report.as_mut().unwrap()).head);
     node
 }
 

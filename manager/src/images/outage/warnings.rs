@@ -9,7 +9,7 @@ use crate::images::Visibility;
 /// `unreported` has the nodes of which the manager lacks a whole report.
 pub(super) fn of(
     question: &ForecastQuestion,
-    names: &[NameForecast<'_>],
+    names: &[NameForecast],
     unreported: &[&str],
 ) -> Vec<OutageWarning> {
     let mut warnings = Vec::new();
@@ -26,7 +26,7 @@ pub(super) fn of(
         );
         warn("deleted", text, deleted);
     }
-    let is_alone = |it: &&NameForecast<'_>| it.outcome.as_ref().is_ok_and(|it| it.holders == 1);
+    let is_alone = |it: &&NameForecast| it.outcome.as_ref().is_ok_and(|it| it.holders == 1);
     let alone = Vec::from_iter(names.iter().filter(is_alone).map(|it| it.text.clone()));
     if !alone.is_empty() {
         let (to, nodes) = if names.iter().filter(is_alone).all(|it| it.has_seeds) {
@@ -42,7 +42,7 @@ pub(super) fn of(
     }
     if let Some(image) = &question.mirror_image {
         let registry = &image.repository.registry;
-        let mut repositories = names.iter().filter_map(|it| it.repository);
+        let mut repositories = names.iter().filter_map(|it| it.repository.as_ref());
         if question.name.is_none() || repositories.any(|it| it.registry == *registry) {
             let text = format!(
                 "Darner's own image comes from {registry}, so a new node gets no mirror while that is down; put it and the pause image on the nodes: docs/how-to/outages.md"

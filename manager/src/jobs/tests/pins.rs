@@ -156,7 +156,11 @@ async fn a_database_from_before_pins_takes_them_and_other_managers_follow() {
                 jobs.pins_of(&node).len(),
             )
         };
-        one.create(change, &plan("zone=b")).await.unwrap();
+        one.create(change, &plan("zone=z")).await.unwrap();
+        let why = one.get(change.name).await.unwrap().unwrap().why;
+        assert!(why.unwrap().contains("no node has the label zone=z"));
+        one.change(change, &plan("zone=b")).await.unwrap();
+
         assert_eq!(of_m1().await, (0, 0));
         one.change(change, &plan("zone=a")).await.unwrap();
         assert_eq!(of_m1().await, (1, 1));
