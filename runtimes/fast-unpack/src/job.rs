@@ -108,9 +108,7 @@ impl ImageJob<'_> {
         // The manifest keeps each blob once it is committed.
         let work = self.node.containerd.with_lease(&self.key("work"))?;
         let copied = self.copies.make(copies, &work, self.board, shutdown).await;
-        copied.context(
-            "containerd lacks a compressed layer, so the image cannot be exported or pushed",
-        )
+        copied.with_context(|| format!("containerd lacks a compressed layer of {}; before an export or a push, run ctr content fetch", self.image.config))
     }
 
     /// Removes the staged files. Follows [`Self::copy_layers`].

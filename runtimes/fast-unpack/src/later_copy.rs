@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_service::fast_unpack::send_file;
@@ -36,7 +36,10 @@ use crate::transfer::CHUNK;
 /// The image's containers start first.
 const DELAY: Duration = Duration::from_secs(5);
 /// Copies pause while other images are unpacked, but no longer than this after their own pull.
-const MAX_PAUSE: Duration = Duration::from_secs(5 * 60);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// containerd may be restarting.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_secs(10 * 60);
 /// Each takes two file descriptors here, and two in the mirror.
 const MAX_FILES: usize = 200;
 
@@ -93,27 +96,38 @@ impl LaterCopies {
         board: &watch::Sender<JobBoard>,
         shutdown: &ProcessShutdown,
     ) -> Result<()> {
-        let (end_of_pauses, mut board) = (Instant::now() + MAX_PAUSE, board.subscribe());
+        let began = Instant::now();
         let _ = timeout(DELAY, shutdown.draining()).await;
-        let _turn = self.turn.lock().await;
         for (reference, layer, file) in copies {
-            let opened = containerd
-                .open_ingest(reference, layer.blob.digest, layer.blob.size)
-                .await?;
-            let OpenedIngest::Writer(mut writer) = opened else {
-                continue;
-            };
-            // The blob is complete at once if another namespace has it.
-            let is_own = writer.offset() == 0;
-            let mut chunks = file.clone().read(writer.offset());
-            while let Some(chunk) = chunks.try_next().await? {
-                tokio::select! {
-                    _ = timeout_at(end_of_pauses, async { board.wait_for(JobBoard::is_idle).await.is_ok() }) => {}
-                    () = shutdown.draining() => {}
+            let (reference, file) = (&reference, &file);
+            let copy = |mut board: watch::Receiver<JobBoard>| async move {
+                let _turn = self.turn.lock().await;
+                let opened =
+                    containerd.open_ingest(reference.clone(), layer.blob.digest, layer.blob.size);
+                let mut writer = match opened.await? {
+                    OpenedIngest::Writer(writer) => writer,
+                    OpenedIngest::Complete => return Ok(()),
+                    OpenedIngest::Locked => bail!("the previous attempt has not ended"),
+                };
+                // The blob is complete at once if another namespace has it.
+                let is_own = writer.offset() == 0;
+                let mut chunks = file.clone().read(writer.offset());
+                while let Some(chunk) = chunks.try_next().await? {
+                    tokio::select! {
+                        _ = timeout_at(began + MAX_PAUSE, async { board.wait_for(JobBoard::is_idle).await.is_ok() }) => {}
+                        () = shutdown.draining() => {}
+                    }
+                    writer.write(chunk).await?;
                 }
-                writer.write(chunk).await?;
+                writer.commit(layer.blob_labels(is_own)).await
+            };
+            while let Err(error) = copy(board.subscribe()).await {
+                if began.elapsed() > RETRY_PERIOD
+                    || timeout(RETRY_INTERVAL, shutdown.draining()).await.is_ok()
+                {
+                    return Err(error);
+                }
             }
-            writer.commit(layer.blob_labels(is_own)).await?;
         }
         Ok(())
     }

@@ -385,6 +385,10 @@ fn a_download_outlasts_a_crash_of_containerd_and_a_stop_of_darner() {
         ensure!(killed.is_ok() && failed.is_err(), "{killed:?}, {failed:?}");
         let node = node.restart_containerd().await?;
         check(node.pull(&cut).await?, 1, "")?;
+        // containerd is down when its copy of the layer is due.
+        kill_containerd(&node.containerd).await?;
+        tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+        let node = node.restart_containerd().await?;
         let copies = upstream.request_log().ratio(&cut);
         ensure!(copies < 1.05, "{}", upstream.request_log().describe());
         node.wait_until_clean().await?;

@@ -256,7 +256,7 @@ impl LayerDice {
         }
         header.set_device_major(self.pick(&[0, 240, 4000]))?;
         header.set_device_minor(self.pick(&[0, 3, 70_000]))?;
-        let size = if kind == Regular {
+        let size = if kind == Regular && !(name.contains(".wh.") && self.spares_erofs()) {
             self.pick(&[0, 1, 511, 512, 513, 5000, 5000, 270_000])
         } else {
             0
