@@ -49,6 +49,7 @@ mod users;
 mod waiting;
 mod with_json;
 
+pub(crate) use client::local_socket;
 pub(crate) use login::{LoginArgs, read_new_password};
 pub(crate) use logout::LogoutArgs;
 pub(crate) use output::OutputFlags;

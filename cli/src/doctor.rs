@@ -102,6 +102,15 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     if let Some(fault) = fault.filter(|_| found.description.is_none()) {
         return wrong_settings(fault);
     }
+    if doctor.role == DoctorRoleArg::Up
+        && found.connection.is_none()
+        && crate::cluster::local_socket().is_some()
+    {
+        run::say(format_args!(
+            "a manager runs here, but no mirror responds. Run this on the affected node, or in its mirror's pod: darner doctor mirror --config /etc/darner/mirror.toml"
+        ));
+        return ExitCode::from(run::USAGE);
+    }
     let warnings = crate::config::warnings(command, &checked).into_iter();
     let mut findings: Vec<_> = warnings
         .map(|found| Finding::warning("settings", "", found))

@@ -65,8 +65,8 @@ pub struct ManagerInstance {
     images: ImageCatalogHandle,
     removals: Removals,
     served: Arc<Api>,
-    /// The secret in the setup link, which creates the first administrator; `None` once there is an
-    /// account.
+    /// The secret in the setup link, which creates the first administrator; `None` once there is
+    /// one.
     invitation: Option<Secret>,
     /// The API's certificate; `None` for plain HTTP.
     tls: Option<Tls>,
@@ -273,8 +273,8 @@ impl ManagerInstance {
         self.authority.as_ref()
     }
 
-    /// The setup link, which creates the first administrator and works once; `None` if there is an
-    /// account. Only the operator who started the process may see it.
+    /// The setup link, which creates the first administrator and works once; `None` if there is
+    /// one. Only the operator who started the process may see it.
     pub fn setup_link(&self) -> Option<Secret> {
         let secret = self.invitation.as_ref()?.reveal();
         let address = self.api.address();

@@ -63,7 +63,7 @@ pub(crate) enum ClientError {
         cause: reqwest::Error,
     },
     #[error(
-        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN. Root needs no login on the manager's host, nor does kubectl exec in its pod"
+        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN. No manager is running with this user's data directory or with DARNER_DATA_DIR; there, root would need no login"
     )]
     NoLogin,
     #[error("{0}")]
@@ -209,14 +209,8 @@ impl ManagerApiClient {
     }
 
     fn of_local_socket() -> Result<Self, ClientError> {
-        let directories = env_directory("DARNER_DATA_DIR")
-            .into_iter()
-            .chain(default_data_dirs());
-        let socket = directories
-            .map(|it| it.join(LOCAL_SOCKET))
-            .find(|it| UnixStream::connect(it).is_ok());
         let http = http_clients::for_node()
-            .unix_socket(socket.ok_or(ClientError::NoLogin)?)
+            .unix_socket(local_socket().ok_or(ClientError::NoLogin)?)
             .timeout(REQUEST_TIMEOUT)
             .build();
         Ok(Self {
@@ -385,6 +379,16 @@ impl LoginFile {
 pub(super) fn env_directory(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os(name).map(PathBuf::from);
     path.filter(|path| path.is_absolute())
+}
+
+/// The socket of a manager that is running on this host, if this user may open it.
+pub(crate) fn local_socket() -> Option<PathBuf> {
+    let directories = env_directory("DARNER_DATA_DIR")
+        .into_iter()
+        .chain(default_data_dirs());
+    directories
+        .map(|it| it.join(LOCAL_SOCKET))
+        .find(|it| UnixStream::connect(it).is_ok())
 }
 
 /// Those of a user's own processes, and of a service.

@@ -33,10 +33,10 @@ pub(crate) async fn setup(
 ) -> Result<AccountLogin, Problem> {
     // The secret is checked before the password, which is expensive to hash.
     let invalid_link = || {
-        let why = "the link is wrong, used or expired; restart the manager for a new one while there is no account";
+        let why = "the link is wrong, used or expired; restart the manager for a new one while there is no administrator";
         Problem::forbidden(why)
     };
-    if accounts::any(&api.database).await? {
+    if accounts::has_admin(&api.database).await? {
         return Err(invalid_link());
     }
     check_attempt(api, "", from)?;

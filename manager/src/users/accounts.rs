@@ -68,12 +68,23 @@ pub(super) async fn add(
 /// The database cannot be read.
 pub async fn any(database: &ManagerDatabase) -> Result<bool, DatabaseError> {
     let mut connection = database.read().await?;
-    let counted = count(&mut connection).await;
+    let first = sqlx::query("SELECT name FROM account LIMIT 1");
+    let first = first.fetch_optional(&mut *connection).await;
+    Ok(first.map_err(|error| database.failed(error))?.is_some())
+}
+
+/// Other accounts may come first, through the local socket or single sign-on.
+///
+/// # Errors
+/// The database cannot be read.
+pub async fn has_admin(database: &ManagerDatabase) -> Result<bool, DatabaseError> {
+    let mut connection = database.read().await?;
+    let counted = count_admins(&mut connection).await;
     Ok(counted.map_err(|error| database.failed(error))? > 0)
 }
 
-pub(super) async fn count(connection: &mut AnyConnection) -> Result<i64, sqlx::Error> {
-    sqlx::query_scalar("SELECT count(*) FROM account")
+pub(super) async fn count_admins(connection: &mut AnyConnection) -> Result<i64, sqlx::Error> {
+    sqlx::query_scalar("SELECT count(*) FROM account WHERE role = 'admin'")
         .fetch_one(connection)
         .await
 }

@@ -308,12 +308,12 @@ pub async fn end(database: &ManagerDatabase, secret: &str) -> Result<(), Databas
     tx.commit(database).await
 }
 
-/// Creates the secret of a setup link if there is no account.
+/// Creates the secret of a setup link if there is no administrator.
 ///
 /// # Errors
 /// The database fails.
 pub async fn invite(database: &ManagerDatabase) -> Result<Option<Secret>, DatabaseError> {
-    if accounts::any(database).await? {
+    if accounts::has_admin(database).await? {
         return Ok(None);
     }
     let failed = |error| database.failed(error);
@@ -355,7 +355,7 @@ pub async fn accept(
             .bind(now())
             .execute(&mut *tx)
             .await?;
-        if used.rows_affected() == 0 || accounts::count(&mut tx).await? > 0 {
+        if used.rows_affected() == 0 || accounts::count_admins(&mut tx).await? > 0 {
             return Ok(None);
         }
         sqlx::query("DELETE FROM invitation")

@@ -60,6 +60,33 @@ async fn degraded(manager: &Darner) -> Result<Option<String>> {
 }
 
 #[test]
+fn the_manager_s_own_user_needs_no_login_and_leaves_the_setup_link_valid() {
+    scene::run("manager_socket", async |scene| {
+        let manager =
+            Darner::start(scene, "manager", "manager", &settings(scene, "manager")).await?;
+        let (data, password) = (scene.path("data-manager"), scene.path("password"));
+        std::fs::write(&password, PASSWORD)?;
+        let run = |line: &str| {
+            let mut command = darner::command()?;
+            command
+                .args(line.split(' '))
+                .env("DARNER_DATA_DIR", &data)
+                .env("XDG_CONFIG_HOME", scene.path("no-login"));
+            command.stdin(std::fs::File::open(&password)?);
+            anyhow::Ok(command.output()?)
+        };
+        ensure!(data.join("manager.sock").metadata()?.permissions().mode() & 0o777 == 0o600);
+        let created = run("user create bob --role viewer")?;
+        ensure!(created.status.success(), "{created:?}");
+        wait::until_true("the audit entry", || {
+            manager.output().contains("(local socket)")
+        })
+        .await?;
+        set_up(scene, &manager)
+    });
+}
+
+#[test]
 fn the_first_administrator_logs_in_and_the_commands_answer() {
     scene::run("manager_login", async |scene| {
         let mut manager =
