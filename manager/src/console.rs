@@ -47,6 +47,7 @@ mod rollout;
 mod savings;
 mod search;
 mod swarm;
+mod table;
 mod tasks;
 #[cfg(test)]
 mod tests;

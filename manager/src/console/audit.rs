@@ -4,11 +4,11 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use darner_api::page::List;
-use maud::{Markup, html};
+use maud::html;
 
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, table};
+use super::layout::{self, ConsolePage, PageVisit};
 use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
 use super::text;
 use crate::database::audit::{self, AuditFilter, AuditLine};
 use crate::operations::log::AuditQuery;
@@ -45,42 +45,31 @@ async fn page(
     listing: ListQuery<AuditQuery>,
 ) -> Result<ConsolePage, Problem> {
     let lines = operations::log::list(&api, visit.authorized()?, listing.query.clone()).await?;
-    let mut details = Vec::new();
-    for line in &lines.items {
-        details.push(difference::describe(
-            line,
-            previous_state(&api, line).await?.as_deref(),
-        ));
+    let mut rows = Vec::new();
+    for line in lines.items {
+        let details = difference::describe(&line, previous_state(&api, &line).await?.as_deref());
+        rows.push((line, details));
     }
+    let table = ConsoleTable::<(AuditLine, Vec<String>)>::new("Changes, latest first")
+        .text("Action", |(line, _)| &line.action)
+        .column("Object", |(line, _)| html! { div.long { (line.object) } })
+        .text("By", |(line, _)| &line.actor)
+        .column(
+            "Details",
+            |(_, details)| html! { div.long { (text::lines(details)) } },
+        )
+        .number("When", |(line, _)| {
+            text::exact_time(line.at_ms.unsigned_abs())
+        });
     Ok(ConsolePage {
         title: "Audit log".to_owned(),
         filters: listing.filters(FILTERS),
-        main: main(&lines, &details, &listing.path()),
+        main: html! {
+            (table.draw(&rows, &html! { "No change matches." }))
+            (layout::next_page_link(&listing.path(), lines.next.as_deref()))
+        },
         ..ConsolePage::default()
     })
-}
-
-fn main(lines: &List<AuditLine>, details: &[Vec<String>], path: &str) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Action"),
-        ConsoleColumn::Text("Object"),
-        ConsoleColumn::Text("By"),
-        ConsoleColumn::Text("Details"),
-        ConsoleColumn::Number("When"),
-    ];
-    let rows = lines.items.iter().zip(details).map(|(line, details)| {
-        [
-            html! { (line.action) },
-            html! { div.long { (line.object) } },
-            html! { (line.actor) },
-            html! { div.long { @for detail in details { (detail) br; } } },
-            text::exact_time(line.at_ms.unsigned_abs()),
-        ]
-    });
-    html! {
-        (table("Changes, latest first", columns, rows, &html! { "No change matches." }))
-        (layout::next_page_link(path, lines.next.as_deref()))
-    }
 }
 
 /// The state that `line` has replaced; `None` unless it is a change.

@@ -19,8 +19,9 @@ use serde::Deserialize;
 use super::confirm::confirm_button_with;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
-use super::search::{ListQuery, SortKeys, link};
+use super::layout::{ConsolePage, PageVisit, action, see_other};
+use super::search::{ListQuery, link};
+use super::table::ConsoleTable;
 use super::text;
 use crate::api::extract::Query;
 use crate::clusters::assignment::DEFAULT;
@@ -34,33 +35,38 @@ const AT: &str = "/clusters";
 /// The hidden field with the blocks, or the registry's name, with which a form was filled in.
 const WAS: &str = "was";
 
-const SORTS: SortKeys<StoredCluster> = &[
-    ("Name", |it| it.name.as_str().into()),
-    ("Position", |it| u64::from(it.settings.position).into()),
-    ("Blocked", |it| it.settings.rules.blocked.len().into()),
-];
-
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let columns = [
-        ConsoleColumn::Text("Name"),
-        ConsoleColumn::Number("Position"),
-        ConsoleColumn::Text("Hosts"),
-        ConsoleColumn::Text("Registries"),
-        ConsoleColumn::Number("Blocked"),
-    ];
+    let table = ConsoleTable::<StoredCluster>::new("Clusters")
+        .column(
+            "Name",
+            |it| html! { a href={ (AT) "/" (it.name) } { (it.name) } },
+        )
+        .sorted(|it| it.name.clone())
+        .number("Position", |it| it.settings.position)
+        .sorted(|it| u64::from(it.settings.position))
+        .column("Hosts", hosts)
+        .column("Registries", |it| {
+            text::lines(
+                it.settings
+                    .rules
+                    .upstreams
+                    .iter()
+                    .map(|rule| &rule.registry),
+            )
+        })
+        .count("Blocked", |it| it.settings.rules.blocked.len() as u64);
     let listed = async {
-        let (listing, mut found) = (listing?, api.clusters.all().await?);
-        listing.sort(SORTS, &mut found);
+        let (listing, found) = (listing?, api.clusters.all().await?);
         Ok(ConsolePage {
             title: "Clusters".to_owned(),
             actions: html! { @if visit.may(operations::clusters::create) { (action("/new/cluster", "Create a cluster")) } },
             main: html! {
                 p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster by position that it matches, or to " code { (DEFAULT) } "." }
-                (listing.table("Clusters", columns, SORTS, found.iter().map(|cluster| row(&cluster.name, &cluster.settings)), &html! {}))
+                (listing.whole(&table, found, &html! {}))
             },
             ..ConsolePage::default()
         })
@@ -68,28 +74,15 @@ pub(super) async fn list(
     visit.result(listed.await)
 }
 
-fn row(name: &str, cluster: &ClusterSettings) -> [Markup; 5] {
-    let ClusterSettings {
-        position,
-        members,
-        rules,
-    } = cluster;
+fn hosts(cluster: &StoredCluster) -> Markup {
+    let members = &cluster.settings.members;
     let texts = members.networks.iter().chain(&members.hosts).cloned();
-    let labels = members.labels.iter();
-    let labels = labels.map(|(key, value)| format!("{key}={value}"));
-    let mut hosts: Vec<_> = texts.chain(labels).collect();
-    if name == DEFAULT {
-        hosts.push("hosts that match no other cluster".to_owned());
-    }
-    let registries = rules.upstreams.iter();
-    let registries: Vec<_> = registries.map(|rule| rule.registry.as_str()).collect();
-    [
-        html! { a href={ (AT) "/" (name) } { (name) } },
-        html! { (position) },
-        html! { @for one in &hosts { (one) br; } },
-        html! { @for one in &registries { (one) br; } },
-        html! { (rules.blocked.len()) },
-    ]
+    let labels = members
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"));
+    let rest = (cluster.name == DEFAULT).then(|| "hosts that match no other cluster".to_owned());
+    text::lines(texts.chain(labels).chain(rest))
 }
 
 pub(super) async fn show(
@@ -137,39 +130,35 @@ fn facts(cluster: &ClusterSettings) -> Markup {
 type ClusterVersion<'a> = (&'a str, i64);
 
 fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Registry"),
-        ConsoleColumn::Text("URL"),
-        ConsoleColumn::Text("Mirrors"),
-        ConsoleColumn::Text("Tags"),
-        ConsoleColumn::Number("Connections"),
-        ConsoleColumn::Text("Login"),
-        ConsoleColumn::Text("Remove"),
-    ];
-    let rows = cluster.rules.upstreams.iter().map(|rule| {
-        [
-            html! { @if visit.may(operations::clusters::replace) { a href=(link(&format!("{AT}/{}/registry", of.0), "registry", &rule.registry)) { (rule.registry) } } @else { (rule.registry) } },
-            html! { (rule.url.as_deref().unwrap_or("the registry's own")) },
-            html! { @for mirror in &rule.mirrors { (mirror) br; } @if rule.mirrors.is_empty() { "–" } },
-            html! { (tags(rule)) },
-            html! { (rule.max_connections.map_or("–".to_owned(), |most| most.to_string())) },
-            html! { (login(rule)) },
-            html! {
-                @if visit.may(operations::clusters::replace) {
-                    (confirm_button_with(
-                        visit,
-                        &format!("{AT}/{}/registries/remove", of.0), "Remove", &rule.registry,
-                        &html! {
-                            (version_field(of.1))
-                            input type="hidden" name="registry" value=(rule.registry);
-                        },
-                    ))
-                }
-            },
-        ]
-    });
+    let may_change = visit.may(operations::clusters::replace);
+    let name = |rule: &RegistryRule| {
+        let form = link(
+            &format!("{AT}/{}/registry", of.0),
+            "registry",
+            &rule.registry,
+        );
+        html! { @if may_change { a href=(form) { (rule.registry) } } @else { (rule.registry) } }
+    };
+    let remove = |rule: &RegistryRule| {
+        let fields = html! { (version_field(of.1)) input type="hidden" name="registry" value=(rule.registry); };
+        let path = format!("{AT}/{}/registries/remove", of.0);
+        html! { @if may_change { (confirm_button_with(visit, &path, "Remove", &rule.registry, &fields)) } }
+    };
+    let table = ConsoleTable::<RegistryRule>::new("Registries")
+        .column("Registry", name)
+        .text("URL", |it| {
+            it.url.as_deref().unwrap_or("the registry's own")
+        })
+        .column(
+            "Mirrors",
+            |it| html! { (text::lines(&it.mirrors)) @if it.mirrors.is_empty() { "–" } },
+        )
+        .column("Tags", tags)
+        .number("Connections", |it| text::or_dash(it.max_connections))
+        .column("Login", login)
+        .column("Remove", remove);
     let empty = html! { "Nodes use the registries of their own settings. Those that are set here are added." };
-    table("Registries", columns, rows, &empty)
+    table.draw(&cluster.rules.upstreams, &empty)
 }
 
 /// How long tags and removed content are served.
@@ -184,7 +173,7 @@ fn tags(rule: &RegistryRule) -> String {
         let time = Duration::from_secs(seconds?.into());
         Some(format!("{what} {}", values::show_duration(time)))
     });
-    or_dash(parts.collect())
+    text::list(&Vec::from_iter(parts))
 }
 
 fn login(rule: &RegistryRule) -> String {
@@ -192,15 +181,7 @@ fn login(rule: &RegistryRule) -> String {
     let ca = rule.ca.is_some().then(|| "own CAs".to_owned());
     let kept = "private content stays on its node".to_owned();
     let kept = rule.keep_private_on_node.then_some(kept);
-    or_dash([user, ca, kept].into_iter().flatten().collect())
-}
-
-fn or_dash(parts: Vec<String>) -> String {
-    if parts.is_empty() {
-        "–".to_owned()
-    } else {
-        parts.join(", ")
-    }
+    text::list(&Vec::from_iter([user, ca, kept].into_iter().flatten()))
 }
 
 /// The hidden field with the version that a form is for.

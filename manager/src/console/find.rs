@@ -8,8 +8,9 @@ use darner_proto::digest::Digest;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, see_other, table};
+use super::layout::{ConsolePage, PageVisit, see_other};
 use super::search::link;
+use super::table::ConsoleTable;
 use super::{images, pulls, tasks, text, upstreams};
 use crate::api::extract::Query;
 use crate::images::DigestPrefix;
@@ -66,13 +67,20 @@ async fn page(api: &Api, visit: &PageVisit, wanted: &str) -> Result<ConsolePage,
     let images = matching_images(api, visit, wanted)?;
     let running = matching_tasks(api, visit, wanted).await?;
     let pulled = pulls::latest(api, visit, Some(wanted), RESULTS).await?;
+    let name_table = ConsoleTable::<(Markup, &str)>::new("Names")
+        .column("Name", |(link, _)| link.clone())
+        .text("Kind", |(_, kind)| kind);
+    let image_table = ConsoleTable::<ImageSummary>::new("Images")
+        .column("Image", |it| html! { a href={ "/images/" (it.digest) } { (text::breakable(&images::display_name(&it.repository, &it.tags))) } })
+        .text("Platform", |it| it.platform.as_deref().unwrap_or("–"))
+        .column("Digest", |it| text::digest(&it.digest));
     page.title = format!("Search for {}", pulls::short_name(wanted));
     page.main = html! {
         @if named.is_empty() && images.is_empty() && running.is_none() && pulled.is_empty() { p { "Nothing matches." } (page.main) }
-        @if !named.is_empty() { (table("Names", ["Name", "Kind"].map(ConsoleColumn::Text), named, &html! {})) }
-        @if !images.is_empty() { (table("Images", ["Image", "Platform", "Digest"].map(ConsoleColumn::Text), images.iter().map(image_row), &html! {})) }
-        @if let Some(running) = &running { (tasks::downloads("Running tasks", running, |_| None)) }
-        @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, |_| None)) }
+        @if !named.is_empty() { (name_table.draw(&named, &html! {})) }
+        @if !images.is_empty() { (image_table.draw(&images, &html! {})) }
+        @if let Some(running) = &running { (tasks::task_table().draw(&running.items, &html! {})) }
+        @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, None)) }
         p.more {
             a href=(link("/images", if DigestPrefix::parse(wanted).is_some() { "digest" } else { "name" }, wanted)) { "All matching images" }
             a href={ (link("/pulls", "name", wanted)) "&checks=true" } { "All matching pulls and checks of tags" }
@@ -86,7 +94,7 @@ async fn named_rows(
     api: &Api,
     visit: &PageVisit,
     wanted: &str,
-) -> Result<Vec<[Markup; 2]>, Problem> {
+) -> Result<Vec<(Markup, &'static str)>, Problem> {
     let all = Page::default;
     let nodes = api.members.with_state(|members| {
         members
@@ -141,10 +149,7 @@ async fn named_rows(
         names.retain(|name| name.to_lowercase().contains(&wanted.to_lowercase()));
         names.sort_by_key(|name| name != wanted);
         for name in names.iter().take(RESULTS) {
-            rows.push([
-                html! { a href=(path.replace("{}", name)) { (name) } },
-                html! { (kind) },
-            ]);
+            rows.push((html! { a href=(path.replace("{}", name)) { (name) } }, kind));
         }
     }
     Ok(rows)
@@ -187,13 +192,4 @@ async fn matching_tasks(
         .items
         .retain(|task| Digest::parse_key(&task.id).is_ok_and(|id| prefix.matches(&id)));
     Ok((!tasks.items.is_empty()).then_some(tasks))
-}
-
-fn image_row(image: &ImageSummary) -> [Markup; 3] {
-    let name = images::display_name(&image.repository, &image.tags);
-    [
-        html! { a href={ "/images/" (image.digest) } { (text::breakable(&name)) } },
-        html! { (image.platform.as_deref().unwrap_or("–")) },
-        html! { code title=(image.digest) { (text::short(&image.digest)) } },
-    ]
 }

@@ -70,16 +70,16 @@ impl ConsoleForm {
     /// The form, with what was `submitted` before.
     pub(super) fn show(&self, visit: &PageVisit, submitted: &SubmittedForm) -> Markup {
         html! {
-                    // After Back, a browser would put old input beside the hidden fields of a newer page.
-        form.fields method="post" action=(self.action) autocomplete="off" {
-                        (visit.csrf())
-                        @for (name, value) in &self.hidden {
-                            input type="hidden" name=(name) value=(submitted.sent(name).unwrap_or(value));
-                        }
-                        @for field in &self.fields { (field.show(submitted)) }
-                        button { (self.button) }
-                    }
+            // After Back, a browser would put old input beside the hidden fields of a newer page.
+            form.fields method="post" action=(self.action) autocomplete="off" {
+                (visit.csrf())
+                @for (name, value) in &self.hidden {
+                    input type="hidden" name=(name) value=(submitted.sent(name).unwrap_or(value));
                 }
+                @for field in &self.fields { (field.show(submitted)) }
+                button { (self.button) }
+            }
+        }
     }
 }
 

@@ -3,18 +3,17 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use darner_api::images::{
-    ImageHolder, ImageName, ImageQuery, ImageSummary, RolloutQuery, ShownImage,
+    ImageBlob, ImageHolder, ImageName, ImageQuery, ImageSummary, RolloutQuery, ShownImage,
 };
 use darner_api::page::List;
 use darner_api::pulls::views::count_text;
 use darner_proto::hub::Revision;
 use maud::{Markup, html};
 
-use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, action, next_page_link, secondary_action, table,
-};
+use super::layout::{ConsolePage, PageVisit, action, next_page_link, secondary_action};
 use super::picture::heat::{HeatRow, heat};
-use super::search::{Filter, ListQuery, SortKeys, link};
+use super::search::{Filter, ListQuery, link};
+use super::table::ConsoleTable;
 use super::{jobs, rollout, text};
 use crate::operations::page::Page as PageQuery;
 use crate::operations::problem::Problem;
@@ -24,14 +23,6 @@ const FILTERS: &[Filter] = &[
     Filter::text("name", "Name contains", "library/debian:12"),
     Filter::text("digest", "Digest of the image or a layer", "sha256:…"),
     Filter::text("node", "On node", ""),
-];
-
-const SORTS: SortKeys<ImageSummary> = &[
-    ("Image", |it| display_name(&it.repository, &it.tags).into()),
-    ("Platform", |it| it.platform.as_deref().into()),
-    ("Size", |it| it.size_bytes.into()),
-    ("Layers", |it| it.layers.into()),
-    ("Complete on", |it| it.complete_on().0.into()),
 ];
 
 pub(super) async fn list(
@@ -48,42 +39,27 @@ pub(super) async fn list(
                     next: list.next,
                 })
             };
-            let images = listing.load(SORTS, read).await?;
-            let left_off = api.images.with_state(|catalog| catalog.left_off());
-            let unreported = operations::images::unreported(&api).len();
-                        let forecast = listing.query.name.as_ref().map_or("/outage".to_owned(), |name| link("/outage", "name", name));
-
+            let images = listing.load(&image_table(), read).await?;
+            let forecast = listing.query.name.as_ref().map_or("/outage".to_owned(), |name| link("/outage", "name", name));
             Ok(ConsolePage {
                 title: "Images".to_owned(),
                 actions: html! {
-                                        (secondary_action("/rollout", "Check a rollout"))
+                    (secondary_action("/rollout", "Check a rollout"))
                     (secondary_action(&forecast, "Forecast an outage"))
-
                     @if visit.may(operations::removals::list) { (secondary_action("/removals", "Removals")) }
                     @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) }
                 },
                 filters: listing.filters(FILTERS),
-                main: image_table(&images, left_off, unreported, &listing),
+                main: image_list(&api, &images, &listing),
                 ..ConsolePage::default()
-                        })
+            })
         })
         .await
 }
 
-fn image_table(
-    images: &List<ImageSummary>,
-    left_off: u64,
-    unreported: usize,
-    listing: &ListQuery<ImageQuery>,
-) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Image"),
-        ConsoleColumn::Text("Platform"),
-        ConsoleColumn::Number("Size"),
-        ConsoleColumn::Number("Layers"),
-        ConsoleColumn::Number("Complete on"),
-        ConsoleColumn::Text("Digest"),
-    ];
+fn image_list(api: &Api, images: &List<ImageSummary>, listing: &ListQuery<ImageQuery>) -> Markup {
+    let left_off = api.images.with_state(|catalog| catalog.left_off());
+    let unreported = operations::images::unreported(api).len();
     let empty = if unreported > 0 {
         html! { "No image has been reported so far." }
     } else if listing.is_filtered() {
@@ -98,28 +74,31 @@ fn image_table(
         @if left_off > 0 {
             p { (left_off) " images are not listed: nodes report only those that they used last." }
         }
-        (listing.table("Images on nodes", columns, SORTS, images.items.iter().map(image_row), &empty))
-        (next_page_link(&listing.path(), images.next.as_deref()))
+        (listing.draw(&image_table(), images, &empty))
     }
 }
 
-fn image_row(image: &ImageSummary) -> [Markup; 6] {
-    [
-        html! {
-            a href={ "/images/" (image.digest) } { (display_name(&image.repository, &image.tags)) }
-            @if image.private { " (private)" }
-        },
-        html! { (image.platform.as_deref().unwrap_or("–")) },
-        html! { (image.size_bytes.map_or("–".to_owned(), text::bytes)) },
-        html! { (image.layers.map_or("–".to_owned(), |layers| layers.to_string())) },
-        html! {
-            @let (complete, all) = image.complete_on();
-            (complete) " of " (all) " nodes"
-            @if complete < image.complete_nodes { ", " (text::count(image.complete_seeds, "seed", "seeds")) }
-            @if image.nodes_elsewhere > 0 { p.reason { (image.nodes_elsewhere) " at another manager" } }
-        },
-        html! { code title=(image.digest) { (text::short(&image.digest)) } },
-    ]
+fn image_table() -> ConsoleTable<'static, ImageSummary> {
+    let name = |it: &ImageSummary| display_name(&it.repository, &it.tags);
+    ConsoleTable::<ImageSummary>::new("Images on nodes")
+        .column("Image", move |it| html! { a href={ "/images/" (it.digest) } { (name(it)) } @if it.private { " (private)" } })
+        .sorted(name)
+        .text("Platform", |it| it.platform.as_deref().unwrap_or("–"))
+        .bytes("Size", |it| it.size_bytes)
+        .number("Layers", |it| text::or_dash(it.layers))
+        .sorted(|it| it.layers)
+        .number("Complete on", complete_on)
+        .sorted(|it| it.complete_on().0)
+        .column("Digest", |it| text::digest(&it.digest))
+}
+
+fn complete_on(image: &ImageSummary) -> Markup {
+    let (complete, all) = image.complete_on();
+    html! {
+        (complete) " of " (all) " nodes"
+        @if complete < image.complete_nodes { ", " (text::count(image.complete_seeds, "seed", "seeds")) }
+        @if image.nodes_elsewhere > 0 { p.reason { (image.nodes_elsewhere) " at another manager" } }
+    }
 }
 
 /// `hf://team/model@revision`; `None` unless the repository stands for a model.
@@ -199,6 +178,15 @@ fn title(image: &ShownImage) -> String {
 }
 
 fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
+    let layers = ConsoleTable::<(usize, &ImageBlob)>::new("Layers, lowest first")
+        .column(
+            "Number",
+            |(at, blob)| html! { (at) @if blob.config { " (configuration)" } },
+        )
+        .column("Digest", |(_, blob)| html! { code { (blob.digest) } })
+        .bytes("Size", |(_, blob)| blob.size_bytes)
+        .number("Copies", |(_, blob)| blob.nodes);
+    let blobs = Vec::from_iter(image.blobs.iter().enumerate());
     html! {
         dl.facts {
             div { dt { "Manifest" } dd { code { (image.digest) } } }
@@ -214,19 +202,7 @@ fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
         }
         (map(image, &holders.items))
         (next_page_link(&format!("/images/{}", image.digest), holders.next.as_deref()))
-        (table(
-            "Layers, lowest first",
-            [ConsoleColumn::Text("Number"), ConsoleColumn::Text("Digest"), ConsoleColumn::Number("Size"), ConsoleColumn::Number("Copies")],
-            image.blobs.iter().enumerate().map(|(at, blob)| {
-                [
-                    html! { (at) @if blob.config { " (configuration)" } },
-                    html! { code { (blob.digest) } },
-                    html! { (text::bytes(blob.size_bytes)) },
-                    html! { (blob.nodes) },
-                ]
-            }),
-            &html! { "Not known yet: the nodes still load its manifest." },
-        ))
+        (layers.draw(&blobs, &html! { "Not known yet: the nodes still load its manifest." }))
     }
 }
 

@@ -12,12 +12,10 @@ use maud::{Markup, html};
 
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, SortLink, action, badge, see_other,
-    table,
-};
+use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, see_other};
 use super::picture::{self, Square};
-use super::search::{Filter, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
 use super::text;
 use crate::api::extract::Query;
 use crate::jobs::name_list;
@@ -39,16 +37,6 @@ const FILTERS: &[Filter] = &[
     Filter::text("by", "By", ""),
 ];
 
-const SORTS: SortKeys<JobSummary> = &[
-    ("Images and files", |it| {
-        it.images.first().or(it.files.first()).cloned().into()
-    }),
-    ("State", |it| it.phase.as_str().into()),
-    ("To", |it| it.to.as_str().into()),
-    ("By", |it| it.by.as_str().into()),
-    ("Created", |it| it.created_ms.into()),
-];
-
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
@@ -57,7 +45,8 @@ pub(super) async fn list(
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async { operations::jobs::list(&api, visit.authorized()?, query).await };
-            let jobs = listing.load(SORTS, read).await?;
+            let table = job_table();
+            let jobs = listing.load(&table, read).await?;
             let empty = if listing.is_filtered() {
                 html! { "No job matches these filters. " a href="/jobs" { "Show all" } }
             } else {
@@ -67,47 +56,31 @@ pub(super) async fn list(
                 title: "Jobs".to_owned(),
                 actions: html! { @if visit.may(operations::jobs::create) { (action("/new/job", "Preheat images")) } },
                 filters: listing.filters(FILTERS),
-                main: html! {
-                    (summaries(&jobs.items, &empty, |column| listing.sort_link(SORTS, column)))
-                    (layout::next_page_link(&listing.path(), jobs.next.as_deref()))
-                },
+                main: listing.draw(&table, &jobs, &empty),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn summaries(
-    jobs: &[JobSummary],
-    empty: &Markup,
-    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
-) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Images and files"),
-        ConsoleColumn::Text("State"),
-        ConsoleColumn::Text("Progress"),
-        ConsoleColumn::Number("Done"),
-        ConsoleColumn::Text("To"),
-        ConsoleColumn::Text("By"),
-        ConsoleColumn::Number("Created"),
-    ];
-    let rows = jobs.iter().map(|job| {
-        let names = job.images.iter().chain(&job.files).enumerate();
-        [
-            html! {
-                a href={ "/jobs/" (job.id) } {
-                    @for (at, name) in names { (named(name, job.digests.get(at))) br; }
-                }
-            },
-            phase(job.phase),
-            progress(job),
-            html! { (job.done) " of " (job.items) },
-            html! { (job.to) },
-            html! { (job.by) },
-            text::time(job.created_ms),
-        ]
-    });
-    layout::sortable_table("Jobs", columns, rows, empty, link)
+fn job_table() -> ConsoleTable<'static, JobSummary> {
+    let names = |job: &JobSummary| {
+        html! {
+            a href={ "/jobs/" (job.id) } {
+                @for (at, name) in job.images.iter().chain(&job.files).enumerate() { (named(name, job.digests.get(at))) br; }
+            }
+        }
+    };
+    ConsoleTable::<JobSummary>::new("Jobs")
+        .column("Images and files", names)
+        .sorted(|it| it.images.first().or(it.files.first()).cloned())
+        .column("State", |it| phase(it.phase))
+        .sorted(|it| it.phase.as_str())
+        .column("Progress", progress)
+        .number("Done", |it| format!("{} of {}", it.done, it.items))
+        .text("To", |it| &it.to)
+        .text("By", |it| &it.by)
+        .time("Created", |it| it.created_ms)
 }
 
 /// The name of an image or file, with its digest if that is known and not part of the name.
@@ -116,7 +89,7 @@ fn named(name: &str, digest: Option<&Option<String>>) -> Markup {
     html! {
         (name)
         @if let Some(digest) = digest.filter(|digest| !name.ends_with(*digest)) {
-            " " code title=(digest) { (text::short(digest)) }
+            " " (text::digest(digest))
         }
     }
 }
@@ -284,6 +257,9 @@ fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
             div { dt { "By" } dd { (job.by) } }
             div { dt { "Created" } dd { (text::time(job.created_ms)) } }
         }
+        @if let Some(failed) = job.items.iter().find(|it| matches!(it.state, ItemState::Failed { .. })) {
+            (layout::answer(BadgeTone::Bad, &format!("{} failed on {}: {}", job.name(failed.image), failed.node, why(failed))))
+        }
         (action_buttons(visit, details))
         (picture::grid("Images and files on nodes", &squares(details)))
         (items(details))
@@ -342,32 +318,32 @@ fn items(details: &ShownJob) -> Markup {
         ItemState::Cancelled | ItemState::Done => 3,
     });
     let left = items.len().saturating_sub(ITEMS);
-    let columns = [
-        ConsoleColumn::Text("Node"),
-        ConsoleColumn::Text("State"),
-        ConsoleColumn::Number("Loaded"),
-        ConsoleColumn::Number("Blobs"),
-        ConsoleColumn::Number("Attempt"),
-        ConsoleColumn::Text("Image or file"),
-        ConsoleColumn::Text("Error"),
-    ];
-    let rows = items.iter().take(ITEMS).map(|item| {
-        [
-            html! { a href={ "/nodes/" (item.node) } { (item.node) } @if item.seed { " (seed)" } },
-            badge(tone(item), stage_name(item)),
-            html! {
-                (text::bytes(item.held.bytes)) " of " (text::bytes(item.held.total_bytes))
-                @if !item.coming.is_empty() { (layer_progress(item)) }
-            },
-            html! { (item.held.blobs) " of " (item.held.total_blobs) },
-            html! { (item.attempt) " of " (item.last_attempt) },
-            item_name(details, item.image),
-            html! { (why(item)) },
-        ]
-    });
+    items.truncate(ITEMS);
+    let table = ConsoleTable::<&JobItem>::new("Every image and file on every node")
+        .column(
+            "Node",
+            |it| html! { a href={ "/nodes/" (it.node) } { (it.node) } @if it.seed { " (seed)" } },
+        )
+        .column("State", |it| badge(tone(it), stage_name(it)))
+        .number("Loaded", |it| loaded(it))
+        .number("Blobs", |it| {
+            format!("{} of {}", it.held.blobs, it.held.total_blobs)
+        })
+        .number("Attempt", |it| {
+            format!("{} of {}", it.attempt, it.last_attempt)
+        })
+        .column("Image or file", |it| item_name(details, it.image))
+        .text("Error", |it| why(it));
     html! {
-        (table("Every image and file on every node", columns, rows, &html! { "No node matches." }))
+        (table.draw(&items, &html! { "No node matches." }))
         @if left > 0 { p { (left) " more are in the API's response." } }
+    }
+}
+
+fn loaded(item: &JobItem) -> Markup {
+    html! {
+        (text::bytes(item.held.bytes)) " of " (text::bytes(item.held.total_bytes))
+        @if !item.coming.is_empty() { (layer_progress(item)) }
     }
 }
 

@@ -11,11 +11,10 @@ use maud::{Markup, html};
 use super::confirm;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link,
-};
+use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
 use super::picture::chart::{ChartQuery, ChartSteps};
-use super::search::{Filter, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
 use super::{overview, text};
 use crate::api::extract::Query;
 use crate::clusters::assignment::DEFAULT;
@@ -40,7 +39,8 @@ pub(super) async fn list(
 ) -> Response {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
-            let nodes = listing.page(SORTS, all_rows(&api, &visit, &listing).await?)?;
+            let table = node_table();
+            let nodes = listing.page(&table, all_rows(&api, &visit, &listing).await?)?;
             let empty = if listing.is_filtered() {
                 html! { "No node matches these filters. " a href="/nodes" { "Show all" } }
             } else {
@@ -50,49 +50,12 @@ pub(super) async fn list(
                 title: "Nodes".to_owned(),
                 actions: html! { @if visit.may(operations::join::create) { (action("/new/join-token", "Add nodes")) } },
                 filters: listing.filters(FILTERS),
-                main: html! {
-                    (listing.table("Nodes and schedulers", COLUMNS, SORTS, nodes.items.iter().map(row), &empty))
-                    (next_page_link(&listing.path(), nodes.next.as_deref()))
-                },
+                main: listing.draw(&table, &nodes, &empty),
                 forms: revoke_form(&visit),
             })
         })
         .await
 }
-
-const COLUMNS: [ConsoleColumn; 9] = [
-    ConsoleColumn::Text("Node"),
-    ConsoleColumn::Text("State"),
-    ConsoleColumn::Text("Role"),
-    ConsoleColumn::Number("Disk"),
-    ConsoleColumn::Number("To clients"),
-    ConsoleColumn::Number("To nodes"),
-    ConsoleColumn::Number("From registries"),
-    ConsoleColumn::Text("Version"),
-    ConsoleColumn::Number("Last seen"),
-];
-
-const SORTS: SortKeys<NodeDetails> = &[
-    ("Node", |it| it.member.id.as_str().into()),
-    ("State", |it| {
-        (2 * it.member.state as u64 + u64::from(it.member.degraded.is_empty())).into()
-    }),
-    ("Role", |it| it.member.role.as_str().into()),
-    ("Disk", |it| {
-        it.counted.as_ref().map(|it| it.held_bytes).into()
-    }),
-    ("To clients", |it| {
-        it.counted.as_ref().map(|it| it.served_bytes.total()).into()
-    }),
-    ("To nodes", |it| {
-        it.counted.as_ref().map(|it| it.uploaded_bytes).into()
-    }),
-    ("From registries", |it| {
-        it.counted.as_ref().map(|it| it.upstream_bytes).into()
-    }),
-    ("Version", |it| it.member.version.as_deref().into()),
-    ("Last seen", |it| it.member.last_seen_ms.into()),
-];
 
 /// The nodes and schedulers that match the search, absent nodes first.
 async fn all_rows(
@@ -143,34 +106,38 @@ async fn schedulers(
     Ok(found.items)
 }
 
-fn row(
-    NodeDetails {
-        member: node,
-        counted,
-    }: &NodeDetails,
-) -> [Markup; 9] {
-    let bytes = |of: fn(&NodeCounters) -> u64| html! { (counted.as_ref().map(of).map_or("–".to_owned(), text::bytes)) };
-    [
-        html! {
-            @if key(node).is_some() { a href={ "/nodes/" (node.id) } { (node.id) } } @else { (node.id) }
-            p.reason { (node.address) @if !node.labels.is_empty() { ", " (labels(node)) } }
-            (reasons(&node.degraded))
-        },
-        state(node),
-        html! { (node.role) @if node.cluster != DEFAULT { p.reason { "in " (node.cluster) } } },
-        html! {
-            (bytes(|it| it.held_bytes))
-            @if let Some(it) = counted {
-                span.note { " of " (text::bytes(it.capacity_bytes)) }
-                meter max=(it.capacity_bytes) value=(it.held_bytes) aria-label={ "Store of " (node.id) } {}
-            }
-        },
-        bytes(|it| it.served_bytes.total()),
-        bytes(|it| it.uploaded_bytes),
-        bytes(|it| it.upstream_bytes),
-        html! { (node.version.as_deref().unwrap_or("–")) },
-        text::time(node.last_seen_ms),
-    ]
+fn node_table() -> ConsoleTable<'static, NodeDetails> {
+    ConsoleTable::<NodeDetails>::new("Nodes and schedulers")
+        .column("Node", |it| node_name(&it.member))
+        .sorted(|it| it.member.id.clone())
+        .column("State", |it| state(&it.member))
+        .sorted(|it| 2 * it.member.state as u64 + u64::from(it.member.degraded.is_empty()))
+        .column("Role", |it| html! { (it.member.role) @if it.member.cluster != DEFAULT { p.reason { "in " (it.member.cluster) } } })
+        .sorted(|it| it.member.role.clone())
+        .number("Disk", disk)
+        .sorted(|it| Some(it.counted.as_ref()?.held_bytes))
+        .bytes("To clients", |it| Some(it.counted.as_ref()?.served_bytes.total()))
+        .bytes("To nodes", |it| Some(it.counted.as_ref()?.uploaded_bytes))
+        .bytes("From registries", |it| Some(it.counted.as_ref()?.upstream_bytes))
+        .text("Version", |it| it.member.version.as_deref().unwrap_or("–"))
+        .time("Last seen", |it| it.member.last_seen_ms)
+}
+
+fn node_name(node: &MemberInfo) -> Markup {
+    html! {
+        @if key(node).is_some() { a href={ "/nodes/" (node.id) } { (node.id) } } @else { (node.id) }
+        p.reason { (node.address) @if !node.labels.is_empty() { ", " (labels(node)) } }
+        (reasons(&node.degraded))
+    }
+}
+
+fn disk(node: &NodeDetails) -> Markup {
+    html! {
+        @if let Some(it) = &node.counted {
+            (text::bytes(it.held_bytes)) span.note { " of " (text::bytes(it.capacity_bytes)) }
+            meter max=(it.capacity_bytes) value=(it.held_bytes) aria-label={ "Store of " (node.member.id) } {}
+        } @else { "–" }
+    }
 }
 
 fn state(node: &MemberInfo) -> Markup {

@@ -5,22 +5,17 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use darner_api::outage::{ImageForecast, OutageForecast, OutageQuery, OutageVerdict};
-use maud::{Markup, html};
+use maud::html;
 use tokio::sync::OnceCell;
 
-use super::layout::{
-    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, banner, next_page_link,
-};
-use super::search::{Filter, ListQuery, SortKeys};
+use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, banner};
+use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
+use super::text;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 const FILTERS: &[Filter] = &[Filter::text("name", "Name contains", "library/debian:12")];
-
-const SORTS: SortKeys<ImageForecast> = &[
-    ("Image", |it| it.image.as_str().into()),
-    ("Would pull", |it| it.verdict.as_str().into()),
-];
 
 #[derive(Debug, Clone, serde::Deserialize)]
 pub(super) struct OutageSearch {
@@ -66,8 +61,20 @@ async fn page(
         .await?;
     let mut images = forecast.items.clone();
     images.sort_by_key(|it| it.verdict == OutageVerdict::Yes);
-    let images = listing.page(SORTS, images)?;
-    let columns = ["Image", "Would pull", "Platforms", "Why not", "To do"].map(ConsoleColumn::Text);
+    let table = ConsoleTable::<ImageForecast>::new("Images")
+        .column(
+            "Image",
+            |it| html! { (it.image) @if it.private { " (private)" } },
+        )
+        .sorted(|it| it.image.clone())
+        .column("Would pull", |it| {
+            badge(tone(it.verdict), it.verdict.as_str())
+        })
+        .sorted(|it| it.verdict.as_str())
+        .column("Platforms", |it| text::list(&it.platforms))
+        .column("Why not", |it| text::or_dash(it.why.as_ref()))
+        .column("To do", |it| text::or_dash(it.remedy.as_ref()));
+    let images = listing.page(&table, images)?;
     Ok(ConsolePage {
         title: "Registry outage".to_owned(),
         filters: listing.filters(FILTERS),
@@ -76,8 +83,7 @@ async fn page(
             p { "This predicts a pull on a new node, without credentials, if the registries had failed when you loaded the page." }
             @if !forecast.preloaded.is_empty() { p { strong { "Preloaded on all nodes, so not counted: " } (forecast.preloaded.join(", ")) } }
             @for warning in &forecast.warnings { p { strong { "Warning: " } (warning.text) } }
-            (listing.table("Images", columns, SORTS, images.items.iter().map(row), &html! { "No image matches." }))
-            (next_page_link(&listing.path(), images.next.as_deref()))
+            (listing.draw(&table, &images, &html! { "No image matches." }))
         },
         ..ConsolePage::default()
     })
@@ -89,14 +95,4 @@ fn tone(verdict: OutageVerdict) -> BadgeTone {
         OutageVerdict::No => BadgeTone::Warning,
         OutageVerdict::Unknown => BadgeTone::Calm,
     }
-}
-
-fn row(image: &ImageForecast) -> [Markup; 5] {
-    [
-        html! { (image.image) @if image.private { " (private)" } },
-        badge(tone(image.verdict), image.verdict.as_str()),
-        html! { @if image.platforms.is_empty() { "–" } @else { (image.platforms.join(", ")) } },
-        html! { (image.why.as_deref().unwrap_or("–")) },
-        html! { (image.remedy.as_deref().unwrap_or("–")) },
-    ]
 }

@@ -223,7 +223,7 @@ fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Markup {
 fn recent_pulls(recent: &[SizedPull]) -> Markup {
     let none = html! { "No node has reported a pull. Run " code { "sudo darner setup" } " on a node, and pull an image there." };
     html! {
-        (pulls::pull_table("Recent pulls", recent, &none, |_| None))
+        (pulls::pull_table("Recent pulls", recent, &none, None))
         @if !recent.is_empty() {
             p.more {
                 a href="/pulls" { "All pulls" }

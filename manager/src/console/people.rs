@@ -3,15 +3,15 @@
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::response::Response;
-use darner_api::page::List;
 use darner_api::users::{Account, ChangedUser, NewUser, UserQuery, UserRole};
-use maud::{Markup, html};
+use maud::html;
 
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other};
-use super::search::{Filter, ListQuery, SortKeys};
+use super::layout::{ConsolePage, PageVisit, action, see_other};
+use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
 use super::text;
 use crate::operations::named::ResourceChange;
 use crate::operations::problem::Problem;
@@ -23,12 +23,6 @@ const FILTERS: &[Filter] = &[Filter::one_of(
     &["viewer", "operator", "admin"],
 )];
 
-const SORTS: SortKeys<Account> = &[
-    ("Name", |it| it.name.as_str().into()),
-    ("Role", |it| it.role.as_str().into()),
-    ("Created", |it| it.created_ms.unsigned_abs().into()),
-];
-
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
@@ -38,35 +32,24 @@ pub(super) async fn list(
         let listing = listing?;
         let read =
             |query| async { operations::people::list(&api, visit.authorized()?, query).await };
-        let users = listing.load(SORTS, read).await?;
+        let table = ConsoleTable::<Account>::new("Accounts")
+            .column(
+                "Name",
+                |it| html! { a href={ "/users/" (it.name) } { (it.name) } },
+            )
+            .sorted(|it| it.name.to_string())
+            .text("Role", |it| it.role.as_str())
+            .time("Created", |it| it.created_ms.unsigned_abs());
+        let users = listing.load(&table, read).await?;
         Ok(ConsolePage {
             title: "Users".to_owned(),
             actions: action("/new/user", "Create an account"),
             filters: listing.filters(FILTERS),
-            main: account_table(&users, &listing),
+            main: listing.draw(&table, &users, &html! { "No account has this role." }),
             ..ConsolePage::default()
         })
     };
     visit.result(listed.await)
-}
-
-fn account_table(users: &List<Account>, listing: &ListQuery<UserQuery>) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Name"),
-        ConsoleColumn::Text("Role"),
-        ConsoleColumn::Number("Created"),
-    ];
-    let rows = users.items.iter().map(|user| {
-        [
-            html! { a href={ "/users/" (user.name) } { (user.name) } },
-            html! { (user.role.as_str()) },
-            text::time(user.created_ms.unsigned_abs()),
-        ]
-    });
-    html! {
-        (listing.table("Accounts", columns, SORTS, rows, &html! { "No account has this role." }))
-        (layout::next_page_link(&listing.path(), users.next.as_deref()))
-    }
 }
 
 fn role(chosen: UserRole) -> FormField {

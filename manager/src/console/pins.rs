@@ -9,54 +9,46 @@ use maud::{Markup, html};
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{plan, target_fields};
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, unconfirmed};
-use super::search::{ListQuery, SortKeys};
+use super::layout::{ConsolePage, PageVisit, action, see_other, unconfirmed};
+use super::search::ListQuery;
+use super::table::ConsoleTable;
+use super::text;
 use super::triggers::remove_button;
 use crate::operations::named::ResourceChange;
 use crate::operations::page::Page as PageQuery;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
-const PIN_SORTS: SortKeys<ImagePin> = &[
-    ("Name", |it| it.name.as_str().into()),
-    ("Done", |it| it.done.into()),
-    ("To", |it| it.job.to.as_str().into()),
-    ("By", |it| it.by.as_str().into()),
-];
-
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
     listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
-    let listed = async {
-        let pins = api.shown_to(&visit.caller, api.pins.list("").await?);
-        Ok(ConsolePage {
-            title: "Pins".to_owned(),
-            actions: html! { @if visit.may(operations::pins::create) { (action("/new/pin", "Create a pin")) } },
-            main: table(&visit, pins, &listing?),
-            ..ConsolePage::default()
+    visit
+        .search(&api, listing, |api, visit, listing| async move {
+            let pins = api.shown_to(&visit.caller, api.pins.list("").await?);
+            Ok(ConsolePage {
+                title: "Pins".to_owned(),
+                actions: html! { @if visit.may(operations::pins::create) { (action("/new/pin", "Create a pin")) } },
+                main: table(&visit, pins, &listing),
+                ..ConsolePage::default()
+            })
         })
-    };
-    visit.result(listed.await)
+        .await
 }
 
-fn table(visit: &PageVisit, mut pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Markup {
-    listing.sort(PIN_SORTS, &mut pins);
-    let columns =
-        ["Name", "Done", "To", "Images and models", "By", "Remove"].map(ConsoleColumn::Text);
-    let rows = pins.iter().map(|pin| {
-        [
-            html! { (pin.name) },
-            html! { (pin.done) " of " (pin.total) (unconfirmed(pin.unconfirmed.as_deref())) @if let Some(why) = &pin.why { p.reason { (why) } } },
-            html! { (pin.job.to) @if pin.job.unpack { ", unpacked on " (pin.unpacked) } },
-            html! { @for name in pin.job.names() { (name) br; } },
-            html! { (pin.by) },
-            remove_button(visit, operations::pins::remove, "/pins", &pin.name),
-        ]
-    });
+fn table(visit: &PageVisit, pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Markup {
+    let table = ConsoleTable::<ImagePin>::new("Pins")
+        .text("Name", |it| &it.name)
+        .column("Done", |it| html! { (it.done) " of " (it.total) (unconfirmed(it.unconfirmed.as_deref())) @if let Some(why) = &it.why { p.reason { (why) } } })
+        .sorted(|it| it.done)
+        .column("To", |it| html! { (it.job.to) @if it.job.unpack { ", unpacked on " (it.unpacked) } })
+        .sorted(|it| it.job.to.clone())
+        .column("Images and models", |it| text::lines(it.job.names()))
+        .text("By", |it| &it.by)
+        .column("Remove", |it| remove_button(visit, operations::pins::remove, "/pins", &it.name));
     let empty = html! { "A pin keeps images on nodes, also on those that join later. " a href="/new/pin" { "Create one" } "." };
-    listing.table("Pins", columns, PIN_SORTS, rows, &empty)
+    listing.whole(&table, pins, &empty)
 }
 
 fn new_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {

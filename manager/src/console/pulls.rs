@@ -4,21 +4,19 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
-use darner_api::pulls::totals::BypassList;
+use darner_api::pulls::totals::{BypassList, RegistryBypass};
 use darner_api::pulls::views::{
     PullView, bar_of, count_text, duration_text, layer_name, reason_text, source_label,
 };
 use darner_api::pulls::waits::PodWait;
-use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause};
+use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, PulledLayer, SourceBytes, WaitCause};
 use darner_service::clock::now_ms;
 use maud::{Markup, html};
 
-use super::layout::ConsoleColumn::{Number, Text};
-use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, SortLink, badge, secondary_action,
-};
+use super::layout::{self, BadgeTone, ConsolePage, PageVisit, badge, secondary_action};
 use super::picture::{self, BarPart, Traffic};
 use super::search::{Filter, ListQuery, link};
+use super::table::{ConsoleTable, SortLink};
 use super::{savings, text, waits};
 use crate::images::Visibility;
 use crate::operations::images::visibility_of;
@@ -88,7 +86,7 @@ async fn list_page(
         },
         filters: listing.filters(FILTERS),
         main: html! {
-            (pull_table(caption, &found.items, &empty, |column| sort_link(&listing, column)))
+            (pull_table(caption, &found.items, &empty, Some(&listing)))
             (layout::next_page_link(&listing.path(), found.next.as_deref()))
         },
         ..ConsolePage::default()
@@ -115,7 +113,7 @@ pub(super) fn pull_table(
     caption: &str,
     pulls: &[SizedPull],
     empty: &Markup,
-    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
+    listing: Option<&ListQuery<PullQuery>>,
 ) -> Markup {
     let name = |pull: &PullView| {
         let (record, pod) = (&pull.record, pull.pod_wait.as_ref().map(PodWait::pod_name));
@@ -126,63 +124,36 @@ pub(super) fn pull_table(
             @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
         }
     };
-    let size = |sized: &SizedPull| html! { (text::bytes(if sized.is_running() { sized.size_bytes } else { sized.view.total_bytes })) };
+    let table = ConsoleTable::<SizedPull>::new(caption)
+        .column("Image", |it| name(&it.view))
+        .text("Node", |it| &it.view.node)
+        .column("Outcome", outcome);
+    let download = |it: &SizedPull| waits::time(it.view.download_ms());
     let table = if pulls.iter().any(|it| it.view.pod_wait.is_some()) {
-        let columns = [
-            Text("Image"),
-            Text("Node"),
-            Text("Outcome"),
-            Number("Ready in"),
-            Number("Queued"),
-            Number("Download"),
-            Number("After it"),
-            Number("Size"),
-            Text("Most from"),
-            Number("Started"),
-        ];
-        let rows = pulls.iter().map(|sized| {
-            let (pull, wait) = (&sized.view, sized.view.pod_wait.as_ref());
-            [
-                name(pull),
-                html! { (pull.node) },
-                outcome(sized),
-                waits::time(wait.map(|it| it.ready_ms)),
-                waits::time(wait.map(|it| it.queued_ms)),
-                waits::time(pull.download_ms()),
-                waits::time(wait.and_then(|it| it.after_download_ms)),
-                size(sized),
-                main_source(&pull.record.bytes),
-                text::time(pull.record.started_ms),
-            ]
-        });
-        layout::sortable_table(caption, columns, rows, empty, link)
+        let wait = |of: fn(&PodWait) -> Option<u64>| {
+            move |it: &SizedPull| waits::time(it.view.pod_wait.as_ref().and_then(of))
+        };
+        table
+            .number("Ready in", wait(|it| Some(it.ready_ms)))
+            .number("Queued", wait(|it| Some(it.queued_ms)))
+            .number("Download", download)
+            .number("After it", wait(|it| it.after_download_ms))
     } else {
-        let columns = [
-            Text("Image"),
-            Text("Node"),
-            Text("Outcome"),
-            Number("Download"),
-            Text("Waited for"),
-            Number("Size"),
-            Text("Most from"),
-            Number("Started"),
-        ];
-        let rows = pulls.iter().map(|sized| {
-            let pull = &sized.view;
-            [
-                name(pull),
-                html! { (pull.node) },
-                outcome(sized),
-                waits::time(pull.download_ms()),
-                cause(pull.longest_wait()),
-                size(sized),
-                main_source(&pull.record.bytes),
-                text::time(pull.record.started_ms),
-            ]
-        });
-        layout::sortable_table(caption, columns, rows, empty, link)
+        table
+            .number("Download", download)
+            .column("Waited for", |it| text::or_dash(it.view.longest_wait()))
     };
-    html! { div.pulls { (table) } }
+    let table = table
+        .bytes("Size", |it| {
+            if it.is_running() {
+                it.size_bytes
+            } else {
+                it.view.total_bytes
+            }
+        })
+        .column("Most from", |it| main_source(&it.view.record.bytes))
+        .time("Started", |it| it.view.record.started_ms);
+    html! { div.pulls { (table.draw_with_links(pulls, empty, |column| sort_link(listing?, column.name))) } }
 }
 
 /// How a pull ended, or how far it is.
@@ -200,8 +171,8 @@ fn outcome(pull: &SizedPull) -> Markup {
     }
 }
 
-fn sort_link(listing: &ListQuery<PullQuery>, column: ConsoleColumn) -> Option<SortLink> {
-    let (order, value) = match column.name() {
+fn sort_link(listing: &ListQuery<PullQuery>, column: &str) -> Option<SortLink> {
+    let (order, value) = match column {
         "Started" => (PullOrder::Started, None),
         "Download" => (PullOrder::Duration, Some("duration")),
         "Size" => (PullOrder::Size, Some("size")),
@@ -279,30 +250,25 @@ fn causes(pull: &PullView) -> Markup {
 }
 
 fn timeline(pull: &PullView) -> Markup {
-    let columns = [
-        Text("Layer"),
-        Text("Timeline"),
-        Number("Start"),
-        Number("Took"),
-        Text("Waited for"),
-        Number("Size"),
-        Text("Most from"),
-    ];
-    let rows = pull.record.layers.iter().map(|layer| {
+    let bar = |layer: &PulledLayer| {
         let (start, length) = bar_of(layer, pull.record.duration_ms, TIMELINE_WIDTH);
-        [
-            html! { @if layer.path.is_empty() { code title=(layer.digest) { (layer_name(layer)) } } @else { (text::breakable(&layer.path)) } },
-            span(TIMELINE_WIDTH, start, length, layer.bytes.largest().map(traffic)),
-            html! { (duration_text(layer.start_ms)) },
-            html! { (duration_text(layer.duration_ms)) },
-            cause(layer.waits_ms.largest().map(|it| pull.name_of(it))),
-            html! { (text::bytes(layer.size_bytes)) },
-            main_source(&layer.bytes),
-        ]
-    });
-    let caption = format!("Layers over {}", duration_text(pull.record.duration_ms));
+        span(
+            TIMELINE_WIDTH,
+            start,
+            length,
+            layer.bytes.largest().map(traffic),
+        )
+    };
+    let table = ConsoleTable::<PulledLayer>::new(format!("Layers over {}", duration_text(pull.record.duration_ms)))
+        .column("Layer", |it| html! { @if it.path.is_empty() { code title=(it.digest) { (layer_name(it)) } } @else { (text::breakable(&it.path)) } })
+        .column("Timeline", bar)
+        .number("Start", |it| duration_text(it.start_ms))
+        .number("Took", |it| duration_text(it.duration_ms))
+        .column("Waited for", |it| text::or_dash(it.waits_ms.largest().map(|cause| pull.name_of(cause))))
+        .bytes("Size", |it| it.size_bytes)
+        .column("Most from", |it| main_source(&it.bytes));
     html! {
-        (layout::table(&caption, columns, rows, &html! {}))
+        (table.draw(&pull.record.layers, &html! {}))
         @if pull.record.layers_left_off > 0 { p.note { "And " (count_text(pull.record.layers_left_off, "faster layer")) "." } }
     }
 }
@@ -344,10 +310,6 @@ fn traffic(source: ByteSource) -> Traffic {
 
 fn main_source(bytes: &SourceBytes) -> Markup {
     html! { @if let Some(source) = bytes.largest() { (key(traffic(source))) (source_label(source)) } @else { "–" } }
-}
-
-fn cause(cause: Option<&str>) -> Markup {
-    html! { (cause.unwrap_or("–")) }
 }
 
 fn tone(outcome: PullOutcome) -> BadgeTone {
@@ -399,27 +361,20 @@ async fn bypasses_page(
 }
 
 fn bypass_table(visit: &PageVisit, found: &BypassList) -> Markup {
-    let columns = [
-        Text("Registry"),
-        Number("Pulls"),
-        Text("Why"),
-        Text("To mirror them"),
-    ];
-    let rows = found.items.iter().map(|item| {
-        let name = match &item.registry {
-            Some(name) if visibility_of(&visit.caller) == Visibility::All => {
-                html! { a href={ (link("/pulls", "name", name)) "&outcome=bypassed" } { (name) } }
-            }
-            name => html! { (name.as_deref().unwrap_or("Others")) },
-        };
-        [
-            name,
-            html! { (text::number(item.pulls)) },
-            html! { (item.why) },
-            remedy(item.remedy.as_deref().unwrap_or("–")),
-        ]
-    });
-    layout::table("By registry", columns, rows, &html! {})
+    let name = |item: &RegistryBypass| match &item.registry {
+        Some(name) if visibility_of(&visit.caller) == Visibility::All => {
+            html! { a href={ (link("/pulls", "name", name)) "&outcome=bypassed" } { (name) } }
+        }
+        name => html! { (name.as_deref().unwrap_or("Others")) },
+    };
+    ConsoleTable::<RegistryBypass>::new("By registry")
+        .column("Registry", name)
+        .count("Pulls", |it| it.pulls)
+        .text("Why", |it| &it.why)
+        .column("To mirror them", |it| {
+            remedy(it.remedy.as_deref().unwrap_or("–"))
+        })
+        .draw(&found.items, &html! {})
 }
 
 fn remedy(text: &str) -> Markup {

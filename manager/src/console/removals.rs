@@ -3,26 +3,16 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use darner_api::images::ShownRemoval;
-use darner_api::page::List;
 use maud::{Markup, html};
 
 use super::confirm;
-use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, next_page_link, see_other, unconfirmed,
-};
-use super::search::{ListQuery, SortKeys};
+use super::layout::{ConsolePage, PageVisit, see_other, unconfirmed};
+use super::search::ListQuery;
+use super::table::ConsoleTable;
 use super::text;
 use crate::operations::page::Page as PageQuery;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
-
-const SORTS: SortKeys<ShownRemoval> = &[
-    ("Removal", |it| it.number.into()),
-    ("Image", |it| it.name.as_str().into()),
-    ("Done by", |it| it.done.into()),
-    ("By", |it| it.by.as_str().into()),
-    ("Created", |it| it.asked_ms.unsigned_abs().into()),
-];
 
 /// The button on an image's page that removes the image.
 pub(super) fn remove_button(visit: &PageVisit, digest: &str, name: &str) -> Markup {
@@ -54,38 +44,28 @@ pub(super) async fn list(
             let read = |query| async {
                 operations::removals::list(&api, visit.authorized()?, query).await
             };
-            let removals = listing.load(SORTS, read).await?;
+            let table = removal_table();
+            let removals = listing.load(&table, read).await?;
+            let empty = html! { "None. To remove an image from every node, open it in the " a href="/images" { "list of images" } "." };
             Ok(ConsolePage {
                 title: "Removals".to_owned(),
-                main: removal_table(&removals, &listing),
+                main: listing.draw(&table, &removals, &empty),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn removal_table(removals: &List<ShownRemoval>, listing: &ListQuery<PageQuery>) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Removal"),
-        ConsoleColumn::Text("Image"),
-        ConsoleColumn::Number("Done by"),
-        ConsoleColumn::Text("By"),
-        ConsoleColumn::Number("Created"),
-    ];
-    let rows = removals.items.iter().map(|removal| {
-        [
-            html! { a href={ "/removals/" (removal.number) } { (removal.number) } },
-            html! { (removal.name) br; code title=(removal.digest) { (text::short(&removal.digest)) } },
-            html! { (removal.done) " of " (removal.cluster_nodes) " mirrors and seeds" (unconfirmed(removal.unconfirmed.as_deref())) },
-            html! { (removal.by) },
-            text::time(removal.asked_ms.unsigned_abs()),
-        ]
-    });
-    let empty = html! { "None. To remove an image from every node, open it in the " a href="/images" { "list of images" } "." };
-    html! {
-        (listing.table("Removals of the last week", columns, SORTS, rows, &empty))
-        (next_page_link(&listing.path(), removals.next.as_deref()))
-    }
+fn removal_table() -> ConsoleTable<'static, ShownRemoval> {
+    ConsoleTable::<ShownRemoval>::new("Removals of the last week")
+        .column("Removal", |it| html! { a href={ "/removals/" (it.number) } { (it.number) } })
+        .sorted(|it| it.number)
+        .column("Image", |it| html! { (it.name) br; (text::digest(&it.digest)) })
+        .sorted(|it| it.name.clone())
+        .number("Done by", |it| html! { (it.done) " of " (it.cluster_nodes) " mirrors and seeds" (unconfirmed(it.unconfirmed.as_deref())) })
+        .sorted(|it| it.done)
+        .text("By", |it| &it.by)
+        .time("Created", |it| it.asked_ms.unsigned_abs())
 }
 
 pub(super) async fn show(

@@ -9,9 +9,9 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
-use super::layout::ConsoleColumn::{Number, Text};
-use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, banner, next_page_link};
-use super::search::{Filter, ListQuery, SortKeys};
+use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, banner};
+use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
 use super::{jobs, text, waits};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::operations::problem::Problem;
@@ -21,14 +21,6 @@ const FILTERS: &[Filter] = &[
     Filter::text("image", "Image or model", "redis:7"),
     Filter::CLUSTER,
     Filter::LABELS,
-];
-
-const SORTS: SortKeys<RolloutNode> = &[
-    ("Node", |it| it.node.as_str().into()),
-    ("State", |it| (it.state as u64).into()),
-    ("Ready in", |it| {
-        it.pod_wait.as_ref().map_or(0, |it| it.ready_ms).into()
-    }),
 ];
 
 #[derive(Debug, Clone, Deserialize)]
@@ -81,33 +73,12 @@ async fn page(
     let rollout = operations::rollout::answer(&api, &visit.caller, query, meaning).await?;
     let line = answer(&rollout, &html! {});
     let has_waits = rollout.items.iter().any(|it| it.pod_wait.is_some());
-    let nodes = listing.page(SORTS, rollout.items)?;
-    let (rows, empty) = (nodes.items.iter(), html! { "No node matches." });
-    let table = if has_waits {
-        let columns = [
-            Text("Node"),
-            Text("State"),
-            Number("Ready in"),
-            Number("Queued"),
-            Number("Download"),
-            Number("After it"),
-            Text("Pod"),
-        ];
-        listing.table("Nodes", columns, SORTS, rows.map(row_with_wait), &empty)
-    } else {
-        listing.table(
-            "Nodes",
-            ["Node", "State"].map(Text),
-            SORTS,
-            rows.map(row),
-            &empty,
-        )
-    };
+    let table = node_table(has_waits);
+    let nodes = listing.page(&table, rollout.items)?;
     page.actions = jobs::preheat_button(&visit, &rollout.image);
     page.main = html! {
         (line)
-        (table)
-        (next_page_link(&listing.path(), nodes.next.as_deref()))
+        (listing.draw(&table, &nodes, &html! { "No node matches." }))
     };
     Ok(page)
 }
@@ -124,28 +95,32 @@ pub(super) fn answer(rollout: &ImageRollout, link: &Markup) -> Markup {
     banner(tone, word, &html! { (rollout.summary) " " (link) })
 }
 
-fn row(node: &RolloutNode) -> [Markup; 2] {
-    let tone = match node.state {
+fn node_table(has_waits: bool) -> ConsoleTable<'static, RolloutNode> {
+    let tone = |state| match state {
         RolloutState::Complete => BadgeTone::Good,
         RolloutState::Pulling => BadgeTone::Busy,
         RolloutState::Down => BadgeTone::Bad,
         _ => BadgeTone::Calm,
     };
-    [
-        html! { a href={ "/nodes/" (node.node) } { (node.node) } @if node.seed { " (seed)" } },
-        badge(tone, &node.state.to_string()),
-    ]
-}
-
-fn row_with_wait(node: &RolloutNode) -> [Markup; 7] {
-    let ([name, state], wait) = (row(node), node.pod_wait.as_ref());
-    [
-        name,
-        state,
-        waits::time(wait.map(|it| it.ready_ms)),
-        waits::time(wait.map(|it| it.queued_ms)),
-        waits::time(wait.and_then(|it| it.download_ms)),
-        waits::time(wait.and_then(|it| it.after_download_ms)),
-        text::breakable(&wait.map(|it| it.pod_name()).unwrap_or_default()),
-    ]
+    let table = ConsoleTable::<RolloutNode>::new("Nodes")
+        .column(
+            "Node",
+            |it| html! { a href={ "/nodes/" (it.node) } { (it.node) } @if it.seed { " (seed)" } },
+        )
+        .sorted(|it| it.node.clone())
+        .column("State", move |it| {
+            badge(tone(it.state), &it.state.to_string())
+        })
+        .sorted(|it| it.state as u64);
+    if !has_waits {
+        return table;
+    }
+    let ready_ms = |it: &RolloutNode| Some(it.pod_wait.as_ref()?.ready_ms);
+    table
+        .number("Ready in", move |it| waits::time(ready_ms(it)))
+        .sorted(ready_ms)
+        .number("Queued", |it| waits::time(it.pod_wait.as_ref().map(|it| it.queued_ms)))
+        .number("Download", |it| waits::time(it.pod_wait.as_ref().and_then(|it| it.download_ms)))
+        .number("After it", |it| waits::time(it.pod_wait.as_ref().and_then(|it| it.after_download_ms)))
+        .column("Pod", |it| html! { @if let Some(wait) = &it.pod_wait { (text::breakable(&wait.pod_name())) } })
 }

@@ -8,12 +8,12 @@ use darner_api::pulls::views::{count_text, signed_size_text, utc_text};
 use darner_proto::pulls::HOUR_MS;
 use maud::{Markup, html};
 
-use super::layout::ConsoleColumn::{Number, Text};
 use super::layout::{self, BadgeTone, ConsolePage, PageVisit};
 use super::picture::Traffic;
 use super::picture::chart::hover_values;
 use super::pulls::key;
-use super::search::{ListQuery, SortKeys, link};
+use super::search::{ListQuery, link};
+use super::table::ConsoleTable;
 use super::{text, waits};
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
@@ -23,24 +23,6 @@ const CHART_HEIGHT: u64 = 1000;
 const MAX_LABELS: usize = 8;
 /// Images in the table of the longest waits.
 const LONGEST_WAITS: usize = 10;
-
-const SORTS: SortKeys<RepositorySavings> = &[
-    ("Image", |it| it.name.as_str().into()),
-    ("Saved", |it| {
-        it.sums
-            .without_preheats()
-            .saved_bytes
-            .abs_diff(i64::MIN)
-            .into()
-    }),
-    ("Pulls", |it| it.sums.pulls.into()),
-    ("To clients", |it| it.sums.served_bytes.into()),
-    ("From registries", |it| {
-        it.sums.without_preheats().upstream_bytes.into()
-    }),
-    ("Across zones", |it| it.sums.cross_zone_bytes.into()),
-    ("Preheated", |it| it.sums.preheated_bytes.into()),
-];
 
 pub(super) async fn show(
     State(api): State<Api>,
@@ -65,23 +47,16 @@ async fn page(
     for step in &mut savings.steps {
         step.sums = step.sums.without_preheats();
     }
-    let items = listing.page(SORTS, savings.items.clone())?.items;
-    let columns = [
-        Text("Image"),
-        Number("Saved"),
-        Number("Pulls"),
-        Number("To clients"),
-        Number("From registries"),
-        Number("Across zones"),
-        Number("Preheated"),
-    ];
-    let rows = items.iter().map(|item| {
-        let name =
-            html! { a href=(link("/pulls", "name", &item.name)) { (text::breakable(&item.name)) } };
-        row(name, item.sums)
-    });
-    let others = (savings.others != TrafficSums::default())
-        .then(|| row(html! { "Files and others" }, savings.others));
+    let table = repository_table();
+    let mut page = listing.page(&table, savings.items.clone())?;
+    page.next = None;
+    if savings.others != TrafficSums::default() {
+        page.items.push(RepositorySavings {
+            name: String::new(),
+            private: false,
+            sums: savings.others,
+        });
+    }
     let empty = html! { "No node has reported traffic in this period. " a href="/pulls" { "Show all pulls" } "." };
     Ok(ConsolePage {
         title: "Savings".to_owned(),
@@ -91,7 +66,7 @@ async fn page(
             @let of_pulls = savings.total.without_preheats();
             @if of_pulls != TrafficSums::default() { (headline(of_pulls)) (chart(&savings)) }
             @if savings.total.preheated_bytes > 0 { (preheats(savings.total)) }
-            (listing.table("Images and models that saved most", columns, SORTS, rows.chain(others), &empty))
+            (listing.draw(&table, &page, &empty))
             p.note { "A saving is what clients got, less what any node read from a registry for them. What preheats read is counted apart." }
             (waits::longest(&waited))
         },
@@ -111,17 +86,24 @@ pub(super) fn periods(path: &str, query: &PeriodQuery) -> Markup {
     }
 }
 
-fn row(name: Markup, all: TrafficSums) -> [Markup; 7] {
-    let sums = all.without_preheats();
-    [
-        name,
-        html! { (signed_size_text(sums.saved_bytes)) },
-        html! { (text::number(sums.pulls)) },
-        html! { (text::bytes(sums.served_bytes)) },
-        html! { (text::bytes(sums.upstream_bytes)) },
-        html! { (text::bytes(sums.cross_zone_bytes)) },
-        html! { (text::bytes(all.preheated_bytes)) },
-    ]
+/// The row without a name has the rest of the traffic.
+fn repository_table() -> ConsoleTable<'static, RepositorySavings> {
+    let name = |it: &RepositorySavings| {
+        html! { @if it.name.is_empty() { "Files and others" } @else { a href=(link("/pulls", "name", &it.name)) { (text::breakable(&it.name)) } } }
+    };
+    let saved = |it: &RepositorySavings| it.sums.without_preheats().saved_bytes;
+    ConsoleTable::<RepositorySavings>::new("Images and models that saved most")
+        .column("Image", name)
+        .sorted(|it| it.name.clone())
+        .number("Saved", move |it| signed_size_text(saved(it)))
+        .sorted(move |it| saved(it).abs_diff(i64::MIN))
+        .count("Pulls", |it| it.sums.pulls)
+        .bytes("To clients", |it| it.sums.served_bytes)
+        .bytes("From registries", |it| {
+            it.sums.without_preheats().upstream_bytes
+        })
+        .bytes("Across zones", |it| it.sums.cross_zone_bytes)
+        .bytes("Preheated", |it| it.sums.preheated_bytes)
 }
 
 fn preheats(total: TrafficSums) -> Markup {

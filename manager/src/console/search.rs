@@ -11,7 +11,7 @@ use url::form_urlencoded;
 mod sorting;
 
 use sorting::ORDER;
-pub(super) use sorting::SortKeys;
+pub(super) use sorting::SortKey;
 
 use super::layout::ROWS;
 use crate::api::extract::Query;

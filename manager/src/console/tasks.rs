@@ -5,14 +5,13 @@ use axum::response::Response;
 use darner_api::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary};
 use maud::{Markup, html};
 
-use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, SortLink, next_page_link, sortable_table, table,
-};
+use super::layout::{ConsolePage, PageVisit};
 use super::picture::pieces::{Bar, piece_map};
-use super::search::{Filter, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery};
+use super::table::ConsoleTable;
 use super::{pulls, text};
 use crate::operations::problem::Problem;
-use crate::operations::tasks::Topology;
+use crate::operations::tasks::{SwarmLink, Topology};
 use crate::operations::{self, Api};
 
 /// Maximum number of nodes whose pieces are drawn.
@@ -28,14 +27,6 @@ const FILTERS: &[Filter] = &[
     Filter::text("repository", "Repository", "library/debian"),
 ];
 
-const SORTS: SortKeys<TaskSummary> = &[
-    ("Image", |it| name(it).into()),
-    ("Size", |it| it.size_bytes.into()),
-    ("Nodes", |it| u64::from(it.nodes).into()),
-    ("Progress", |it| ((it.progress * 1000.0) as u64).into()),
-    ("Speed", |it| it.bytes_per_second.into()),
-];
-
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
@@ -49,22 +40,25 @@ pub(super) async fn list(
                 after: None,
                 ..listing.query.clone()
             };
-            let mut tasks = operations::tasks::list(&api, visit.authorized()?, all).await?;
+            let tasks = operations::tasks::list(&api, visit.authorized()?, all).await?;
             let is_idle = tasks.items.is_empty() && !listing.is_filtered();
             let below = if is_idle {
                 let pulled = pulls::latest(&api, &visit, None, PULLS).await?;
-                html! { @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, |_| None)) } }
+                html! { @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, None)) } }
             } else {
                 link_table(&operations::tasks::swarm(&api, visit.authorized()?).await?)
             };
-            let page = listing.page(SORTS, tasks.items)?;
-            (tasks.items, tasks.next) = (page.items, page.next);
+            let empty = why_unknown(&tasks).unwrap_or_else(|| html! {
+                "None. A task is a layer or file that nodes are downloading. To start one, pull an image through a mirror, or "
+                a href="/new/job" { "preheat one" } "."
+            });
+            let table = task_table();
+            let page = listing.page(&table, tasks.items)?;
             Ok(ConsolePage {
                 title: "Tasks".to_owned(),
                 filters: listing.filters(FILTERS),
                 main: html! {
-                    (downloads("Running tasks", &tasks, |column| listing.sort_link(SORTS, column)))
-                    (next_page_link(&listing.path(), tasks.next.as_deref()))
+                    (listing.draw(&table, &page, &empty))
                     (below)
                 },
                 ..ConsolePage::default()
@@ -73,37 +67,26 @@ pub(super) async fn list(
         .await
 }
 
-/// The downloads, or why none are known.
-pub(super) fn downloads(
-    caption: &str,
-    tasks: &TaskList,
-    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
-) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Image"),
-        ConsoleColumn::Text("Layer"),
-        ConsoleColumn::Number("Size"),
-        ConsoleColumn::Number("Nodes"),
-        ConsoleColumn::Text("Progress"),
-        ConsoleColumn::Number("Speed"),
-        ConsoleColumn::Number("Read by"),
-    ];
-    let rows = tasks.items.iter().map(|task| {
-        [
-            html! { a href={ "/tasks/" (task.id) } { (text::breakable(name(task))) } },
-            html! { code title=(task.id) { (text::short(&task.id)) } },
-            html! { (text::bytes(task.size_bytes)) },
-            html! { (task.complete_nodes) " of " (task.nodes) " done" },
-            progress(task),
-            html! { (speed(task.bytes_per_second)) },
-            html! { (text::count(usize::try_from(task.leases).unwrap_or(0), "node", "nodes")) },
-        ]
-    });
-    let empty = why_unknown(tasks).unwrap_or_else(|| html! {
-        "None. A task is a layer or file that nodes are downloading. To start one, pull an image through a mirror, or "
-        a href="/new/job" { "preheat one" } "."
-    });
-    sortable_table(caption, columns, rows, &empty, link)
+pub(super) fn task_table() -> ConsoleTable<'static, TaskSummary> {
+    ConsoleTable::<TaskSummary>::new("Running tasks")
+        .column(
+            "Image",
+            |it| html! { a href={ "/tasks/" (it.id) } { (text::breakable(name(it))) } },
+        )
+        .sorted(|it| name(it).to_owned())
+        .column("Layer", |it| text::digest(&it.id))
+        .bytes("Size", |it| it.size_bytes)
+        .number("Nodes", |it| {
+            format!("{} of {} done", it.complete_nodes, it.nodes)
+        })
+        .sorted(|it| u64::from(it.nodes))
+        .column("Progress", progress)
+        .sorted(|it| (it.progress * 1000.0) as u64)
+        .number("Speed", |it| speed(it.bytes_per_second))
+        .sorted(|it| it.bytes_per_second)
+        .number("Read by", |it| {
+            text::count(it.leases as usize, "node", "nodes")
+        })
 }
 
 /// Only schedulers know what is running. `None` if one has answered.
@@ -159,6 +142,23 @@ pub(super) async fn show(
 
 fn task_details(details: &ShownTask) -> Markup {
     let task = &details.task;
+    let sources = |node: &TaskNode| {
+        let registry = (!node.reading.is_empty()).then_some("the registry");
+        Vec::from_iter(
+            registry
+                .into_iter()
+                .chain(node.parents.iter().map(String::as_str)),
+        )
+        .join(", ")
+    };
+    let participants = ConsoleTable::<TaskNode>::new("Nodes that take part")
+        .column(
+            "Node",
+            |it| html! { a href={ "/nodes/" (it.node) } { (named(it)) } },
+        )
+        .number("Has", |it| format!("{:.0} %", it.progress * 100.0))
+        .number("Speed", |it| speed(it.bytes_per_second))
+        .column("Fetches from", sources);
     html! {
         dl.facts {
             div { dt { "Content" } dd { code { (task.id) } } }
@@ -170,25 +170,8 @@ fn task_details(details: &ShownTask) -> Markup {
             div { dt { "Copies of a piece" } dd { (details.least_copies) " at least, " (format!("{:.1}", details.mean_copies)) " on average" } }
         }
         (piece_map("Pieces on nodes", task.pieces, &bars(details)))
-        (table(
-            "Nodes that take part",
-            [ConsoleColumn::Text("Node"), ConsoleColumn::Number("Has"), ConsoleColumn::Number("Speed"), ConsoleColumn::Text("Fetches from")],
-            details.participants.iter().map(participant),
-            &html! { "The task has ended." },
-        ))
+        (participants.draw(&details.participants, &html! { "The task has ended." }))
     }
-}
-
-fn participant(node: &TaskNode) -> [Markup; 4] {
-    [
-        html! { a href={ "/nodes/" (node.node) } { (named(node)) } },
-        html! { (format!("{:.0} %", node.progress * 100.0)) },
-        html! { (speed(node.bytes_per_second)) },
-        html! {
-            @if !node.reading.is_empty() { "the registry" @if !node.parents.is_empty() { ", " } }
-            (node.parents.join(", "))
-        },
-    ]
 }
 
 fn named(node: &TaskNode) -> String {
@@ -215,17 +198,14 @@ fn link_table(graph: &Topology) -> Markup {
         return html! {};
     }
     let left = graph.links.len().saturating_sub(LINKS);
+    let table = ConsoleTable::<SwarmLink>::new("Links")
+        .text("From", |it| &it.from)
+        .text("To", |it| &it.to)
+        .number("Tasks", |it| it.tasks);
     html! {
         details {
             summary { "Links between nodes" }
-            (table(
-                "Links",
-                [ConsoleColumn::Text("From"), ConsoleColumn::Text("To"), ConsoleColumn::Number("Tasks")],
-                graph.links.iter().take(LINKS).map(|link| {
-                    [html! { (link.from) }, html! { (link.to) }, html! { (link.tasks) }]
-                }),
-                &html! {},
-            ))
+            (table.draw(&graph.links[..graph.links.len() - left], &html! {}))
             @if left > 0 { p { (left) " more are in the API's response." } }
         }
     }

@@ -25,6 +25,26 @@ pub(super) fn number(count: u64) -> String {
     groups.join("\u{202f}")
 }
 
+/// The text, or a dash in its place.
+pub(super) fn or_dash(text: Option<impl ToString>) -> String {
+    text.map_or("–".to_owned(), |text| text.to_string())
+}
+
+/// The texts with commas between them, or a dash if there is none.
+pub(super) fn list(texts: &[String]) -> String {
+    or_dash((!texts.is_empty()).then(|| texts.join(", ")))
+}
+
+/// One text to a line.
+pub(super) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Markup {
+    html! { @for text in texts { (text.as_ref()) br; } }
+}
+
+/// The beginning of a digest, with all of it as a tooltip.
+pub(super) fn digest(digest: &str) -> Markup {
+    html! { code title=(digest) { (short(digest)) } }
+}
+
 /// `1 node`, `2 nodes`.
 pub(super) fn count(count: usize, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })

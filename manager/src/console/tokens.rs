@@ -4,16 +4,15 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
-use darner_api::page::List;
 use darner_api::users::{MadeToken, NewToken, TokenInfo, UserRole};
-use maud::{Markup, html};
+use maud::html;
 
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action};
-use super::search::{ListQuery, SortKeys};
-use super::text;
+use super::layout::{ConsolePage, PageVisit, action};
+use super::search::ListQuery;
+use super::table::ConsoleTable;
 use crate::operations::page::Page as PageQuery;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
@@ -30,21 +29,6 @@ const LIFETIMES: &[(u64, &str)] = &[
 /// The lifetimes offered for join tokens.
 const JOIN_LIFETIMES: &[(u64, &str)] = &[(HOUR, "an hour"), (DAY, "a day"), (30 * DAY, "30 days")];
 
-const SORTS: SortKeys<TokenInfo> = &[
-    ("Token", |it| it.label.as_str().into()),
-    ("Account", |it| it.user.as_str().into()),
-    ("Role", |it| it.role.as_str().into()),
-    ("Created", |it| it.created_ms.unsigned_abs().into()),
-    ("Expires", |it| it.expires_ms.unsigned_abs().into()),
-];
-
-const JOIN_SORTS: SortKeys<JoinTokenInfo> = &[
-    ("Token", |it| it.id.as_str().into()),
-    ("Role", |it| it.role.as_str().into()),
-    ("Used", |it| it.used.into()),
-    ("Expires", |it| it.expires_ms.into()),
-];
-
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
@@ -54,46 +38,34 @@ pub(super) async fn list(
         let listing = listing?;
         let read =
             |query| async { operations::tokens::list(&api, visit.authorized()?, query).await };
-        let tokens = listing.load(SORTS, read).await?;
+        let table = ConsoleTable::<TokenInfo>::new("Tokens for programs")
+            .column(
+                "Token",
+                |it| html! { span { (it.label) } " " code { (it.id) } },
+            )
+            .sorted(|it| it.label.clone())
+            .text("Account", |it| &it.user)
+            .text("Role", |it| it.role.as_str())
+            .time("Created", |it| it.created_ms.unsigned_abs())
+            .time("Expires", |it| it.expires_ms.unsigned_abs())
+            .column("Revoke", |it| {
+                confirm_button(
+                    &visit,
+                    &format!("/tokens/{}/revoke", it.id),
+                    "Revoke",
+                    &it.label,
+                )
+            });
+        let tokens = listing.load(&table, read).await?;
+        let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
         Ok(ConsolePage {
             title: "Tokens".to_owned(),
             actions: action("/new/token", "Create a token"),
-            main: token_table(&visit, &tokens, &listing),
+            main: listing.draw(&table, &tokens, &empty),
             ..ConsolePage::default()
         })
     };
     visit.result(listed.await)
-}
-
-fn token_table(
-    visit: &PageVisit,
-    tokens: &List<TokenInfo>,
-    listing: &ListQuery<PageQuery>,
-) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Token"),
-        ConsoleColumn::Text("Account"),
-        ConsoleColumn::Text("Role"),
-        ConsoleColumn::Number("Created"),
-        ConsoleColumn::Number("Expires"),
-        ConsoleColumn::Text("Revoke"),
-    ];
-    let rows = tokens.items.iter().map(|token| {
-        let revoke = format!("/tokens/{}/revoke", token.id);
-        [
-            html! { span { (token.label) } " " code { (token.id) } },
-            html! { (token.user) },
-            html! { (token.role.as_str()) },
-            text::time(token.created_ms.unsigned_abs()),
-            text::time(token.expires_ms.unsigned_abs()),
-            confirm_button(visit, &revoke, "Revoke", &token.label),
-        ]
-    });
-    let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
-    html! {
-        (listing.table("Tokens for programs", columns, SORTS, rows, &empty))
-        (layout::next_page_link(&listing.path(), tokens.next.as_deref()))
-    }
 }
 
 fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
@@ -176,45 +148,23 @@ pub(super) async fn list_join(
     let listed = async {
         let listing = listing?;
         let read = |query| async { operations::join::list(&api, visit.authorized()?, query).await };
-        let tokens = listing.load(JOIN_SORTS, read).await?;
+        let table = ConsoleTable::<JoinTokenInfo>::new("Join tokens")
+            .text("Token", |it| &it.id)
+            .text("Role", |it| it.role.as_str())
+            .number("Used", |it| html! { (it.used) " of " @if let Some(uses) = it.uses { (uses) } @else { "any" } })
+            .sorted(|it| it.used)
+            .time("Expires", |it| it.expires_ms)
+            .column("Revoke", |it| confirm_button(&visit, &format!("/join-tokens/{}/revoke", it.id), "Revoke", &it.id));
+        let tokens = listing.load(&table, read).await?;
+        let empty = html! { "Mirrors, seeds and schedulers join the cluster with a join token. " a href="/new/join-token" { "Create one" } "." };
         Ok(ConsolePage {
             title: "Join tokens".to_owned(),
             actions: action("/new/join-token", "Create a join token"),
-            main: join_token_table(&visit, &tokens, &listing),
+            main: listing.draw(&table, &tokens, &empty),
             ..ConsolePage::default()
         })
     };
     visit.result(listed.await)
-}
-
-fn join_token_table(
-    visit: &PageVisit,
-    tokens: &List<JoinTokenInfo>,
-    listing: &ListQuery<PageQuery>,
-) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Token"),
-        ConsoleColumn::Text("Role"),
-        ConsoleColumn::Number("Used"),
-        ConsoleColumn::Number("Expires"),
-        ConsoleColumn::Text("Revoke"),
-    ];
-    let rows = tokens.items.iter().map(|token| {
-        let uses = token.uses.map_or("any".to_owned(), |uses| uses.to_string());
-        let revoke = format!("/join-tokens/{}/revoke", token.id);
-        [
-            html! { (token.id) },
-            html! { (token.role) },
-            html! { (token.used) " of " (uses) },
-            text::time(token.expires_ms),
-            confirm_button(visit, &revoke, "Revoke", &token.id),
-        ]
-    });
-    let empty = html! { "Mirrors, seeds and schedulers join the cluster with a join token. " a href="/new/join-token" { "Create one" } "." };
-    html! {
-        (listing.table("Join tokens", columns, JOIN_SORTS, rows, &empty))
-        (layout::next_page_link(&listing.path(), tokens.next.as_deref()))
-    }
 }
 
 fn create_join_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {

@@ -10,8 +10,9 @@ use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, target_fields};
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other};
-use super::search::{ListQuery, SortKeys};
+use super::layout::{ConsolePage, PageVisit, action, secondary_action, see_other};
+use super::search::ListQuery;
+use super::table::ConsoleTable;
 use super::text;
 use crate::operations::named::ResourceChange;
 use crate::operations::page::Page as PageQuery;
@@ -23,22 +24,6 @@ const KINDS: &[(&str, &str)] = &[
     ("harbor", "Harbor"),
     ("distribution", "distribution (notifications)"),
     ("github", "GitHub packages"),
-];
-
-const SCHEDULE_SORTS: SortKeys<Schedule> = &[
-    ("Name", |it| it.name.as_str().into()),
-    ("Next", |it| it.next_ms.unsigned_abs().into()),
-    ("Last job", |it| it.last_ms.map(i64::unsigned_abs).into()),
-    ("To", |it| it.job.to.as_str().into()),
-    ("By", |it| it.by.as_str().into()),
-];
-
-const WEBHOOK_SORTS: SortKeys<Hook> = &[
-    ("Name", |it| it.name.as_str().into()),
-    ("Kind", |it| it.settings.kind.as_str().into()),
-    ("Registry", |it| it.settings.registry.as_str().into()),
-    ("To", |it| it.settings.to.as_str().into()),
-    ("By", |it| it.by.as_str().into()),
 ];
 
 pub(super) async fn show(
@@ -69,72 +54,53 @@ pub(super) async fn show(
 
 fn schedule_table(
     visit: &PageVisit,
-    mut schedules: Vec<Schedule>,
+    schedules: Vec<Schedule>,
     listing: &ListQuery<PageQuery>,
 ) -> Markup {
-    listing.sort(SCHEDULE_SORTS, &mut schedules);
-    let columns = [
-        ConsoleColumn::Text("Name"),
-        ConsoleColumn::Text("When (UTC)"),
-        ConsoleColumn::Text("Next"),
-        ConsoleColumn::Text("Last job"),
-        ConsoleColumn::Text("To"),
-        ConsoleColumn::Text("Images and files"),
-        ConsoleColumn::Text("By"),
-        ConsoleColumn::Text("Remove"),
-    ];
-    let rows = schedules.iter().map(|schedule| {
-        [
-            html! { (schedule.name) },
-            html! { code { (schedule.cron) } },
-            text::time(schedule.next_ms.unsigned_abs()),
-            html! {
-                @if let Some(job) = &schedule.last_job { a href={ "/jobs/" (job) } { (job) } }
-                @if let Some(trouble) = &schedule.trouble { p.reason { (trouble) } }
-            },
-            html! { (schedule.job.to) @if schedule.job.unpack { ", unpacked" } },
-            html! { @for name in schedule.job.names() { (name) br; } },
-            html! { (schedule.by) },
-            remove_button(
-                visit,
-                operations::schedules::remove,
-                "/schedules",
-                &schedule.name,
-            ),
-        ]
-    });
+    let last_job = |it: &Schedule| {
+        html! {
+            @if let Some(job) = &it.last_job { a href={ "/jobs/" (job) } { (job) } }
+            @if let Some(trouble) = &it.trouble { p.reason { (trouble) } }
+        }
+    };
+    let table = ConsoleTable::<Schedule>::new("Schedules")
+        .text("Name", |it| it.name.as_str())
+        .column("When (UTC)", |it| html! { code { (it.cron) } })
+        .column("Next", |it| text::time(it.next_ms.unsigned_abs()))
+        .sorted(|it| it.next_ms.unsigned_abs())
+        .column("Last job", last_job)
+        .sorted(|it| it.last_ms.map(i64::unsigned_abs))
+        .column(
+            "To",
+            |it| html! { (it.job.to) @if it.job.unpack { ", unpacked" } },
+        )
+        .sorted(|it| it.job.to.clone())
+        .column("Images and files", |it| text::lines(it.job.names()))
+        .text("By", |it| &it.by)
+        .column("Remove", |it| {
+            remove_button(visit, operations::schedules::remove, "/schedules", &it.name)
+        });
     let empty = html! { "A schedule loads images onto nodes at times of the day, such as each night before work begins. " a href="/new/schedule" { "Create one" } "." };
-    listing.table("Schedules", columns, SCHEDULE_SORTS, rows, &empty)
+    listing.whole(&table, schedules, &empty)
 }
 
-fn webhook_table(
-    visit: &PageVisit,
-    mut hooks: Vec<Hook>,
-    listing: &ListQuery<PageQuery>,
-) -> Markup {
-    listing.sort(WEBHOOK_SORTS, &mut hooks);
-    let columns = [
-        ConsoleColumn::Text("Name"),
-        ConsoleColumn::Text("Kind"),
-        ConsoleColumn::Text("Registry"),
-        ConsoleColumn::Text("Repositories"),
-        ConsoleColumn::Text("To"),
-        ConsoleColumn::Text("By"),
-        ConsoleColumn::Text("Remove"),
-    ];
-    let rows = hooks.iter().map(|hook| {
-        [
-            html! { (hook.name) },
-            html! { (hook.settings.kind.as_str()) },
-            html! { (hook.settings.registry) },
-            html! { @for repository in &hook.settings.repositories { (repository) br; } },
-            html! { (hook.settings.to) @if hook.settings.unpack { ", unpacked" } },
-            html! { (hook.by) },
-            remove_button(visit, operations::webhooks::remove, "/webhooks", &hook.name),
-        ]
-    });
+fn webhook_table(visit: &PageVisit, hooks: Vec<Hook>, listing: &ListQuery<PageQuery>) -> Markup {
+    let table = ConsoleTable::<Hook>::new("Webhooks")
+        .text("Name", |it| it.name.as_str())
+        .text("Kind", |it| it.settings.kind.as_str())
+        .text("Registry", |it| &it.settings.registry)
+        .column("Repositories", |it| text::lines(&it.settings.repositories))
+        .column(
+            "To",
+            |it| html! { (it.settings.to) @if it.settings.unpack { ", unpacked" } },
+        )
+        .sorted(|it| it.settings.to.clone())
+        .text("By", |it| &it.by)
+        .column("Remove", |it| {
+            remove_button(visit, operations::webhooks::remove, "/webhooks", &it.name)
+        });
     let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once. " a href="/new/webhook" { "Create one" } "." };
-    listing.table("Webhooks", columns, WEBHOOK_SORTS, rows, &empty)
+    listing.whole(&table, hooks, &empty)
 }
 
 pub(super) fn remove_button<A>(

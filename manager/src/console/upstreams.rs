@@ -5,11 +5,10 @@ use axum::response::Response;
 use darner_proto::pattern::RegistryPattern;
 use maud::{Markup, html};
 
-use super::layout::{
-    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, next_page_link, secondary_action,
-};
+use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, secondary_action};
 use super::picture::chart::{ChartSteps, chart, spans};
-use super::search::{ListQuery, SortKeys};
+use super::search::ListQuery;
+use super::table::ConsoleTable;
 use super::{overview as first_page, text};
 use crate::operations::overview::{PastSpan, UpstreamInfo};
 use crate::operations::problem::Problem;
@@ -19,13 +18,6 @@ use crate::operations::{self, Api};
 const CHARTS: usize = 12;
 /// Nodes report all hosts of plain files under this name.
 pub(super) const FILE_HOSTS: &str = "files";
-
-const SORTS: SortKeys<UpstreamInfo> = &[
-    ("Registry", |it| it.registry.as_str().into()),
-    ("Requests", |it| it.requests.into()),
-    ("Read", |it| it.bytes.into()),
-    ("Failed reads", |it| it.errors.into()),
-];
 
 #[derive(Debug, Clone, serde::Deserialize)]
 pub(super) struct RegistriesQuery {
@@ -41,15 +33,18 @@ pub(super) async fn show(
         .search(&api, listing, move |api, visit, listing| async move {
             let upstreams = operations::overview::upstreams(&api, visit.authorized()?).await?.items;
             let (sums, upstreams): (Vec<_>, Vec<_>) = upstreams.into_iter().partition(is_sum);
-            let page = listing.page(SORTS, upstreams.clone())?;
+            let table = registry_table();
+            let page = listing.page(&table, upstreams.clone())?;
+            let empty = html! {
+                "No registry has answered a node since this manager started. Pull an image through a mirror, or "
+                a href="/new/job" { "preheat one" } "."
+            };
             Ok(ConsolePage {
                 title: "Registries".to_owned(),
                 actions: html! { @if visit.may(operations::clusters::replace) { (secondary_action("/clusters/default", "Configure registries")) } },
                 main: html! {
-                    (registries(&page.items, &listing))
-                                        (next_page_link(&listing.path(), page.next.as_deref()))
+                    (listing.draw(&table, &page, &empty))
                     p.note { "Each node counts since its start, manifests and tokens included. " a href="/savings" { "Savings" } " has the layers of any period." }
-
                     @if !upstreams.is_empty() { (charts(&api, upstreams, listing.query.span)) }
                     @for sum in &sums { (summed_hosts(sum)) }
                 },
@@ -59,45 +54,20 @@ pub(super) async fn show(
         .await
 }
 
-fn registries(upstreams: &[UpstreamInfo], listing: &ListQuery<RegistriesQuery>) -> Markup {
-    let columns = [
-        ConsoleColumn::Text("Registry"),
-        ConsoleColumn::Text("State"),
-        ConsoleColumn::Text("Last error"),
-        ConsoleColumn::Number("Rate limit left"),
-        ConsoleColumn::Number("Resets"),
-        ConsoleColumn::Number("Requests"),
-        ConsoleColumn::Number("Read"),
-        ConsoleColumn::Number("Failed reads"),
-        ConsoleColumn::Number("Nodes"),
-    ];
+fn registry_table() -> ConsoleTable<'static, UpstreamInfo> {
     let now = crate::time::now().unsigned_abs();
-    let rows = upstreams.iter().map(|upstream| {
-        let backoff_until = upstream.quiet_until.map(|until| until * 1000);
-        let backoff_until = backoff_until.filter(|until| *until > now);
-        [
-            html! { (upstream.registry) },
-            state(upstream, backoff_until.is_some()),
-            last_error(upstream),
-            html! { (remaining_quota(upstream)) },
-            reset(upstream, backoff_until),
-            html! { (text::number(upstream.requests)) },
-            html! { (text::bytes(upstream.bytes)) },
-            html! { (text::number(upstream.errors)) },
-            html! { (upstream.nodes) },
-        ]
-    });
-    let empty = html! {
-        "No registry has answered a node since this manager started. Pull an image through a mirror, or "
-        a href="/new/job" { "preheat one" } "."
-    };
-    listing.table(
-        "Registries that nodes read from",
-        columns,
-        SORTS,
-        rows,
-        &empty,
-    )
+    let backoff_until =
+        move |it: &UpstreamInfo| Some(it.quiet_until? * 1000).filter(|until| *until > now);
+    ConsoleTable::<UpstreamInfo>::new("Registries that nodes read from")
+        .text("Registry", |it| &it.registry)
+        .column("State", move |it| state(it, backoff_until(it).is_some()))
+        .column("Last error", last_error)
+        .number("Rate limit left", remaining_quota)
+        .number("Resets", move |it| reset(it, backoff_until(it)))
+        .count("Requests", |it| it.requests)
+        .bytes("Read", |it| it.bytes)
+        .count("Failed reads", |it| it.errors)
+        .number("Nodes", |it| it.nodes)
 }
 
 /// Whether the counters are sums over many hosts, which have no common state or rate limit.

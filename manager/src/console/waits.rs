@@ -1,15 +1,15 @@
 //! How long pods waited for their images: the parts of one wait, the chart, and the images with the longest waits.
 
 use darner_api::pulls::views::{duration_text, utc_text};
-use darner_api::pulls::waits::{PodWait, PodWaits, WaitStep};
+use darner_api::pulls::waits::{PodWait, PodWaits, RepositoryWaits, WaitStep};
 use maud::{Markup, html};
 
 use super::layout::BadgeTone;
-use super::layout::ConsoleColumn::{Number, Text};
 use super::picture::Traffic;
 use super::picture::chart::hover_values;
 use super::pulls::{key, span};
 use super::search::link;
+use super::table::ConsoleTable;
 use super::{layout, text};
 
 const CHART_HEIGHT: u64 = 1000;
@@ -21,12 +21,7 @@ const SERIES: [(&str, Traffic); 2] = [
     ("95th percentile", Traffic::Registry),
 ];
 
-/// A time that may not have been measured.
-pub(super) fn time(ms: Option<u64>) -> Markup {
-    html! { (time_text(ms)) }
-}
-
-fn time_text(ms: Option<u64>) -> String {
+pub(super) fn time(ms: Option<u64>) -> String {
     ms.map_or("–".to_owned(), duration_text)
 }
 
@@ -94,12 +89,12 @@ pub(super) fn chart(waits: &PodWaits) -> Markup {
                         }
                     }
                 }
-                (hover_values(SERIES, steps.iter().map(|it| (label(it.start_ms), values(it).map(time_text)))))
+                (hover_values(SERIES, steps.iter().map(|it| (label(it.start_ms), values(it).map(time)))))
                 ol.times aria-hidden="true" { @for half in 0..=2 { li { (label(time_at(half))) } } }
             }
             ul.legend {
                 @for ((series, traffic), ms) in SERIES.into_iter().zip([waits.total.median_ms, waits.total.p95_ms]) {
-                    li { (key(traffic)) (series) " " strong { (time_text(ms)) } }
+                    li { (key(traffic)) (series) " " strong { (time(ms)) } }
                 }
                 li { "Times are UTC" }
             }
@@ -119,8 +114,8 @@ fn data(steps: &[WaitStep]) -> Markup {
                         tr {
                             th scope="row" { (utc_text(*start_ms)) }
                             td.number { (text::number(figures.pulls)) }
-                            td.number { (time_text(figures.median_ms)) }
-                            td.number { (time_text(figures.p95_ms)) }
+                            td.number { (time(figures.median_ms)) }
+                            td.number { (time(figures.p95_ms)) }
                         }
                     }
                 }
@@ -131,28 +126,18 @@ fn data(steps: &[WaitStep]) -> Markup {
 
 /// Empty without waits.
 pub(super) fn longest(waits: &PodWaits) -> Markup {
-    let columns = [
-        Text("Image"),
-        Number("Longest"),
-        Number("Median"),
-        Number("Pulls"),
-        Text("What would help"),
-    ];
-    let rows = waits.items.iter().map(|item| {
-        [
-            html! { a href=(link("/pulls", "name", &item.name)) { (text::breakable(&item.name)) } },
-            time(item.figures.longest_ms),
-            time(item.figures.median_ms),
-            html! { (text::number(item.figures.pulls)) },
-            html! { div.long { (item.advice) } },
-        ]
-    });
+    let table = ConsoleTable::<RepositoryWaits>::new("Images for which pods waited longest")
+        .column("Image", |it| html! { a href=(link("/pulls", "name", &it.name)) { (text::breakable(&it.name)) } })
+        .number("Longest", |it| time(it.figures.longest_ms))
+        .number("Median", |it| time(it.figures.median_ms))
+        .count("Pulls", |it| it.figures.pulls)
+        .column("What would help", |it| html! { div.long { (it.advice) } });
     html! {
         @if waits.fast_unpack.is_some() || waits.next_step.is_some() { h2 { "Fast unpacking" } }
         @if let Some(step) = &waits.next_step { (layout::answer(BadgeTone::Warning, &format!("Next step for {step}."))) }
         @if let Some(comparison) = &waits.fast_unpack { p { (comparison.summary) } }
         @if !waits.items.is_empty() {
-            (layout::table("Images for which pods waited longest", columns, rows, &html! {}))
+            (table.draw(&waits.items, &html! {}))
             p.note { (waits.summary) }
         }
     }

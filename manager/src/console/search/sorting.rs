@@ -2,17 +2,15 @@
 
 use axum::http::Uri;
 use darner_api::page::List;
-use maud::Markup;
+use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
 use super::{ListQuery, address, is_filter};
-use crate::console::layout::{ConsoleColumn, ROWS, SortLink, sortable_table};
+use crate::console::layout::{ROWS, next_page_link};
+use crate::console::table::{ConsoleColumn, ConsoleTable, SortLink};
 use crate::operations::problem::Problem;
 
 pub(super) const ORDER: &str = "order";
-
-/// The sortable columns of a list by name, each with its value in an item.
-pub(in crate::console) type SortKeys<T> = &'static [(&'static str, fn(&T) -> SortKey)];
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::console) enum SortKey {
@@ -87,10 +85,9 @@ impl<Q> ListQuery<Q> {
     }
 
     /// Sorts a list if it has the requested column, and returns whether it has. A page may have several lists.
-    pub(in crate::console) fn sort<T>(&self, keys: SortKeys<T>, all: &mut [T]) -> bool {
-        match keys
-            .iter()
-            .find_map(|(column, key)| Some((key, self.is_descending_by(column)?)))
+    fn sort<T>(&self, table: &ConsoleTable<'_, T>, all: &mut [T]) -> bool {
+        let mut columns = table.columns.iter();
+        match columns.find_map(|it| Some((it.sort_key.as_ref()?, self.is_descending_by(it.name)?)))
         {
             Some((key, true)) => all.sort_by_cached_key(|it| std::cmp::Reverse(key(it))),
             Some((key, false)) => all.sort_by_cached_key(key),
@@ -99,13 +96,24 @@ impl<Q> ListQuery<Q> {
         true
     }
 
+    /// Draws all items, in the requested order.
+    pub(in crate::console) fn whole<T>(
+        &self,
+        table: &ConsoleTable<'_, T>,
+        mut all: Vec<T>,
+        empty: &Markup,
+    ) -> Markup {
+        self.sort(table, &mut all);
+        table.draw_with_links(&all, empty, |column| self.sort_link(column))
+    }
+
     /// Sorts all items, and returns the requested page.
     pub(in crate::console) fn page<T>(
         &self,
-        keys: SortKeys<T>,
+        table: &ConsoleTable<'_, T>,
         mut all: Vec<T>,
     ) -> Result<List<T>, Problem> {
-        if !self.sort(keys, &mut all) && self.is_sorted() {
+        if !self.sort(table, &mut all) && self.is_sorted() {
             return Err(Problem::bad_request(
                 "order: is not a column that this list sorts by",
             ));
@@ -120,28 +128,24 @@ impl<Q> ListQuery<Q> {
         Ok(List::of(rest, ROWS, |_| (skipped + ROWS).to_string()))
     }
 
-    /// A table whose heads sort the list. Numbers begin with the largest.
-    pub(in crate::console) fn table<T, const N: usize>(
+    /// Draws a page of a list, whose heads sort it, and the link to the next page.
+    pub(in crate::console) fn draw<T>(
         &self,
-        caption: &str,
-        columns: [ConsoleColumn; N],
-        keys: SortKeys<T>,
-        rows: impl IntoIterator<Item = [Markup; N]>,
+        table: &ConsoleTable<'_, T>,
+        page: &List<T>,
         empty: &Markup,
     ) -> Markup {
-        sortable_table(caption, columns, rows, empty, |column| {
-            self.sort_link(keys, column)
-        })
+        html! {
+            (table.draw_with_links(&page.items, empty, |column| self.sort_link(column)))
+            (next_page_link(&self.path(), page.next.as_deref()))
+        }
     }
 
-    pub(in crate::console) fn sort_link<T>(
-        &self,
-        keys: SortKeys<T>,
-        column: ConsoleColumn,
-    ) -> Option<SortLink> {
-        let (name, _) = keys.iter().find(|(name, _)| *name == column.name())?;
+    /// Numbers begin with the largest.
+    fn sort_link<T>(&self, column: &ConsoleColumn<'_, T>) -> Option<SortLink> {
+        let name = column.sort_key.as_ref().map(|_| column.name)?;
         let is_descending = self.is_descending_by(name);
-        let descends = is_descending.map_or(matches!(column, ConsoleColumn::Number(_)), |is| !is);
+        let descends = is_descending.map_or(column.is_number, |is| !is);
         let sign = if descends { "-" } else { "" };
         let href = self.with(ORDER, Some(format!("{sign}{}", order_name(name))));
         Some(SortLink {
@@ -155,14 +159,14 @@ impl<Q: DeserializeOwned + Clone> ListQuery<Q> {
     /// The requested page of a list of the API. Only a sorted list is read whole.
     pub(in crate::console) async fn load<T, F>(
         &self,
-        keys: SortKeys<T>,
+        table: &ConsoleTable<'_, T>,
         read: impl Fn(Q) -> F,
     ) -> Result<List<T>, Problem>
     where
         F: Future<Output = Result<List<T>, Problem>>,
     {
         if self.is_sorted() {
-            self.page(keys, self.load_all(read).await?)
+            self.page(table, self.load_all(read).await?)
         } else {
             read(self.query.clone()).await
         }
