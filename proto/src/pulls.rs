@@ -163,6 +163,9 @@ pub struct PullRecord {
     pub bytes: SourceBytes,
     /// The duration, divided by what the pull waited for.
     pub waits_ms: WaitTimes,
+    /// The other nodes that sent most of the bytes, the largest share first. Missing if none sent any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<PullPeer>,
     /// The layers that took longest, in the order of their start.
     pub layers: Vec<PulledLayer>,
     /// How many more layers were requested.
@@ -170,6 +173,19 @@ pub struct PullRecord {
     /// Missing unless fast unpacking is on, and the client requested an image's config.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_unpack: Option<FastUnpack>,
+}
+
+/// Peers in the record of a pull.
+pub const MAX_PEERS: usize = 3;
+
+/// A node that has sent a part of a pull.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct PullPeer {
+    /// Its id.
+    pub node: String,
+    /// The bytes that it sent.
+    pub bytes: u64,
 }
 
 /// What Darner has unpacked for containerd during a pull.

@@ -3903,6 +3903,15 @@ pub struct PullRecord {
     pub fast_unpack: ::core::option::Option<FastUnpack>,
     #[prost(string, tag = "20")]
     pub resolution: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "21")]
+    pub peers: ::prost::alloc::vec::Vec<PullPeer>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PullPeer {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FastUnpack {

@@ -50,6 +50,7 @@ pub(crate) fn record(id: u64, repository: &str) -> PullRecord {
         bytes: SourceBytes::of(ByteSource::Seed, 8 * MIB),
         waits_ms: WaitTimes::of(WaitCause::Registry, 4000),
         layers: (0..8).map(layer).collect(),
+        peers: Vec::new(),
         layers_left_off: 0,
         fast_unpack: None,
         resolution: String::new(),

@@ -223,7 +223,12 @@ async fn run_of_pieces(
     );
     context.shared.provenance.add_source(&senders);
     let from = source_of(parent, context.swarm.me());
-    receive_pieces(&mut IncomingPieces { body, context }, pieces, want, from).await
+    let mut incoming = IncomingPieces {
+        body,
+        context,
+        parent,
+    };
+    receive_pieces(&mut incoming, pieces, want, from).await
 }
 
 /// Receives, verifies and writes `pieces` in order.
@@ -260,6 +265,7 @@ async fn receive_pieces(
 struct IncomingPieces<'a> {
     body: PieceBody,
     context: &'a Arc<DownloadContext>,
+    parent: &'a Host,
 }
 
 impl IncomingPieces<'_> {
@@ -276,6 +282,9 @@ impl IncomingPieces<'_> {
                 .take(index, length.map_err(|_| PieceFetchError::WrongLength)?)
                 .await?;
             TraceParent::current().count("darner.bytes", piece.len() as u64);
+            self.context
+                .meter
+                .peer_sent(&self.parent.id, piece.len() as u64);
             if !write_queue.take(index, piece).await {
                 break;
             }

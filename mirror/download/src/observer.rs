@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
+use darner_proto::id::HostId;
 use darner_proto::pulls::ByteSource;
 
 use crate::waits::DownloadWaits;
@@ -25,6 +26,9 @@ pub trait ObservedDownload: Debug + Send + Sync {
 
     /// Counts bytes that were kept.
     fn received(&self, source: ByteSource, bytes: u64);
+
+    /// Counts the bytes of a piece that another node has sent.
+    fn peer_sent(&self, peer: &HostId, bytes: u64);
 
     /// Counts all bytes that a registry sends, also those that it repeats after a broken connection.
     fn registry_sent(&self, bytes: u64);

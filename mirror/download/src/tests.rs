@@ -30,6 +30,7 @@ impl DownloadObserver for Unobserved {
 impl ObservedDownload for Unobserved {
     fn observe(&self, _: Arc<waits::DownloadWaits>) {}
     fn received(&self, _: ByteSource, _: u64) {}
+    fn peer_sent(&self, _: &darner_proto::id::HostId, _: u64) {}
     fn registry_sent(&self, _: u64) {}
     fn completed(&self) {}
 

@@ -12,7 +12,7 @@ fn record() -> Value {
         "id": "00c0ffee0001", "kind": "pull", "repository": "r.test:5000/team/app", "tag": "v1",
         "digest": digest(1), "index": digest(2), "private": true, "client": "containerd/v2",
         "started_ms": 12, "duration_ms": 45, "outcome": "failed", "problem": "unavailable", "detail": "timed out",
-        "requests": 13, "bytes": bytes, "waits_ms": waits, "layers_left_off": 14,
+        "requests": 13, "bytes": bytes, "waits_ms": waits, "layers_left_off": 14, "peers": [{"node": "node-2", "bytes": 21}],
         "resolution": "stale_registry_down",
         "fast_unpack": {"layers": 24, "duration_ms": 25, "reason": "too little room", "obstacle": "room", "waited_ms": 26},
         "layers": [{

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use super::{
-    DiskItem, DiskItemKind, DiskUsage, FastUnpack, HOUR_MS, MAX_DISK_ITEMS, MAX_LAYERS,
-    MAX_RECORDS, MAX_TOTALS, ProblemTotal, PullId, PullKind, PullOutcome, PullProblem, PullRecord,
-    PulledLayer, PullsReport, TrafficTotal, bounded_text,
+    DiskItem, DiskItemKind, DiskUsage, FastUnpack, HOUR_MS, MAX_DISK_ITEMS, MAX_LAYERS, MAX_PEERS,
+    MAX_RECORDS, MAX_TOTALS, ProblemTotal, PullId, PullKind, PullOutcome, PullPeer, PullProblem,
+    PullRecord, PulledLayer, PullsReport, TrafficTotal, bounded_text,
 };
 use crate::digest::Digest;
 use crate::invalid::Invalid;
@@ -110,6 +110,10 @@ impl From<&PullRecord> for wire::PullRecord {
             requests: record.requests,
             bytes: record.bytes.into(),
             waits: record.waits_ms.into(),
+            peers: Vec::from_iter(record.peers.iter().map(|it| wire::PullPeer {
+                node: it.node.clone(),
+                bytes: it.bytes,
+            })),
             layers: encoded(&record.layers),
             layers_left_off: record.layers_left_off,
             fast_unpack: record.fast_unpack.clone().map(|it| wire::FastUnpack {
@@ -147,6 +151,10 @@ impl TryFrom<wire::PullRecord> for PullRecord {
             requests: record.requests.min(MAX_NUMBER),
             bytes: record.bytes.into(),
             waits_ms: record.waits.into(),
+            peers: Vec::from_iter(record.peers.iter().take(MAX_PEERS).map(|it| PullPeer {
+                node: bounded_text(&it.node),
+                bytes: it.bytes.min(MAX_NUMBER),
+            })),
             layers: valid(record.layers, MAX_LAYERS),
             layers_left_off: record.layers_left_off.min(MAX_NUMBER),
             fast_unpack: record.fast_unpack.map(|it| FastUnpack {

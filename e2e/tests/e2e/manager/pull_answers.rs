@@ -91,6 +91,13 @@ mod timed {
                 let pulls = until(scene, &line, |it| it[0]["total_bytes"] == image.bytes()).await?;
                 let show = format!("pulls show {}", pulls[0]["id"].as_str().context("no id")?);
                 let shown = check_answer(scene, &show, &["Took ", cause])?;
+                let peers = pulls[0]["peers"].as_array().context("no peers")?;
+                let main_peer = peers[0]["node"].as_str().context("no node")?;
+                ensure!(
+                    main_peer != node
+                        && shown.contains(&format!("The main peers were {main_peer} (")),
+                    "{shown}"
+                );
                 for blob in &image.blobs {
                     let row = shown
                         .lines()

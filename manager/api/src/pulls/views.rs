@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::waits::PodWait;
 
 const UNPACKING: &str = "unpacking";
+/// The summary of a pull that takes this long names its peers.
+const SLOW_PULL_MS: u64 = 2000;
 
 /// A pull on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,9 +201,10 @@ fn explanation(record: &PullRecord) -> String {
         format!("; {amount} came from {}", source_text(source))
     });
     format!(
-        "{start}{}{}.{}{}",
+        "{start}{}{}.{}{}{}",
         wait.unwrap_or_default(),
         source.unwrap_or_default(),
+        peers_text(record),
         resolution_text(&record.resolution),
         record
             .fast_unpack
@@ -209,6 +212,19 @@ fn explanation(record: &PullRecord) -> String {
             .map(unpack_text)
             .unwrap_or_default()
     )
+}
+
+/// A slow link of this node shows as a low rate from all peers, and a slow peer as a single name.
+fn peers_text(record: &PullRecord) -> String {
+    if record.peers.is_empty() || record.duration_ms < SLOW_PULL_MS {
+        return String::new();
+    }
+    let rate = |bytes: u64| size_text(bytes.saturating_mul(1000) / record.duration_ms);
+    let peers = record
+        .peers
+        .iter()
+        .map(|it| format!("{} ({}/s)", it.node, rate(it.bytes)));
+    format!(" The main peers were {}.", Vec::from_iter(peers).join(", "))
 }
 
 /// Most reasons describe an ordinary pull, so only those of an outage get a text.

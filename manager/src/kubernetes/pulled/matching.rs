@@ -206,6 +206,7 @@ fn early_record(pull: &KubeletPull, mirror: MirrorStart) -> PullRecord {
         bytes: Default::default(),
         waits_ms: Default::default(),
         layers: Vec::new(),
+        peers: Vec::new(),
         layers_left_off: 0,
         fast_unpack: None,
     }

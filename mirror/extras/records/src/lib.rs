@@ -10,6 +10,7 @@
 mod grouping;
 mod meter;
 mod metrics;
+mod peer_bytes;
 mod request;
 mod starvation;
 mod totals;
@@ -122,7 +123,7 @@ impl PullRecorder {
             listings: Mutex::default(),
             starvation: Arc::default(),
             metrics: PullMetrics::new(metrics),
-            unpack_metrics: UnpackMetrics::new(metrics),
+            unpack_metrics: UnpackMetrics::registered(metrics),
             hasher: RandomState::new(),
             epoch: Instant::now(),
         }))

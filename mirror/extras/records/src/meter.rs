@@ -11,12 +11,14 @@ use darner_mirror_download::observer::{DownloadObserver, ObservedDownload};
 use darner_mirror_download::waits::{DownloadWaits, NamedWaits};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
+use darner_proto::id::HostId;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{ByteSource, SourceBytes, bounded_text};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use url::{Position, Url};
 
+use crate::peer_bytes::PeerBytes;
 use crate::{PullRecorder, micros};
 
 /// Meters of ended downloads that are kept, and names of files.
@@ -54,6 +56,7 @@ struct DownloadMeterState {
     earlier_waits: NamedWaits,
     bytes: SourceBytes,
     sent_by_registry: u64,
+    peers: PeerBytes,
     /// Concurrent pass-throughs of one content share a meter.
     users: usize,
     is_preheat: bool,
@@ -190,6 +193,10 @@ impl ObservedDownload for MeteredDownload {
         self.recorder.0.metrics.received(source, bytes);
     }
 
+    fn peer_sent(&self, peer: &HostId, bytes: u64) {
+        self.meter.state.lock().peers.add(peer, bytes);
+    }
+
     fn registry_sent(&self, bytes: u64) {
         self.meter.state.lock().sent_by_registry += bytes;
     }
@@ -245,6 +252,10 @@ impl DownloadMeterState {
 }
 
 impl DownloadMeter {
+    pub(crate) fn peers(&self) -> PeerBytes {
+        self.state.lock().peers.clone()
+    }
+
     pub(crate) fn waits(&self, now: u64) -> NamedWaits {
         let state = self.state.lock();
         let until = self.epoch + Duration::from_micros(state.ended_at.unwrap_or(now));

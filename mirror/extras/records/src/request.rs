@@ -254,6 +254,10 @@ impl OpenRequest {
         let key = (layer.digest, self.is_private);
         let of_pull = recorder.downloaded_since(&key, summary.pull_began_at);
         layer.sources = sources(of_pull);
+        if let Some(meter) = of_pull.and_then(|_| recorder.meter_since(&key, summary.pull_began_at))
+        {
+            layer.peers = meter.peers();
+        }
         if let Some(bytes) = of_pull.filter(|_| self.kind == PullKind::Preheat) {
             layer.sent = layer.sent.max(bytes.total()).min(layer.wanted);
         }

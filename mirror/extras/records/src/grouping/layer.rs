@@ -11,6 +11,7 @@ use darner_proto::digest::Digest;
 use darner_proto::pulls::{PulledLayer, SourceBytes, WaitTimes, bounded_text};
 
 use super::RequestSummary;
+use crate::peer_bytes::PeerBytes;
 
 /// Separate ranges that are remembered; containerd leaves one gap for each connection.
 const MAX_RANGES: usize = 128;
@@ -27,6 +28,7 @@ pub(crate) struct LayerRead {
     pub(crate) sent: u64,
     /// The proportions of the layer's sources.
     pub(crate) sources: SourceBytes,
+    pub(crate) peers: PeerBytes,
 }
 
 #[derive(Debug, Clone)]
@@ -37,6 +39,7 @@ pub(super) struct TrackedLayer {
     time: Range<u64>,
     sent: u64,
     sources: SourceBytes,
+    pub(super) peers: PeerBytes,
     waits: WaitTimes,
     /// What responses up to the layer's end have sent. The ranges do not touch.
     covered: Vec<Range<u64>>,
@@ -58,6 +61,7 @@ impl LayerRead {
             wanted: ranges.iter().map(|range| range.end - range.start).sum(),
             sent: 0,
             sources: SourceBytes::default(),
+            peers: PeerBytes::default(),
         }
     }
 }
@@ -74,6 +78,7 @@ impl TrackedLayer {
             time: request.began_at..request.began_at,
             sent: 0,
             sources: read.sources,
+            peers: PeerBytes::default(),
             waits: WaitTimes::default(),
             covered: Vec::new(),
             may_overlap: read.may_overlap,
@@ -110,6 +115,7 @@ impl TrackedLayer {
             added
         };
         self.sources = read.sources;
+        self.peers.clone_from(&read.peers);
         self.waits += request.waits.times;
         added
     }

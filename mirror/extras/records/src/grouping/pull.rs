@@ -19,6 +19,7 @@ use darner_service::fast_unpack::UnpackObstacle;
 use super::layer::{LayerRead, TrackedLayer};
 use super::{EndedPull, ManifestListing, RequestStart, RequestSummary};
 use crate::NamedWaits;
+use crate::peer_bytes::PeerBytes;
 
 const SECOND: u64 = 1_000_000;
 /// A pull without a request for this long has ended.
@@ -472,6 +473,7 @@ impl TrackedPull {
             requests: self.requests,
             bytes,
             waits_ms,
+            peers: PeerBytes::largest(self.layers.iter().map(|layer| &layer.peers)),
             layers: self.timeline(),
             layers_left_off: untracked + self.layers.len().saturating_sub(MAX_LAYERS) as u64,
             fast_unpack: self.fast_unpack.clone(),
