@@ -25,6 +25,8 @@ use crate::{peak_memory, print_figure, processor_seconds};
 
 const TAGS_PER_REPOSITORY: usize = 20;
 const BLOBS: usize = 6;
+/// The kernel counts CPU time in hundredths of a second.
+const REPEATS: u32 = 10;
 /// The manager counts as done once it uses less of a core than this. Keep-alives take a few hundredths.
 const IDLE_SHARE: f64 = 0.08;
 const IDLE_CHECK: Duration = Duration::from_secs(4);
@@ -58,20 +60,32 @@ pub(crate) async fn measure(
         "memory at its peak, MiB",
         peak_memory(manager)? / f64::from(1 << 20),
     );
-    for (what, name) in [("one image", Some(image_name(count))), ("all images", None)] {
-        let mut arguments = vec!["images", "--outage"];
-        arguments.extend(name.as_deref());
-        let began = Instant::now();
-        let output = tokio::task::block_in_place(|| run_darner(scene, &arguments, ""))?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        ensure!(
-            text.contains(&image_name(count)),
-            "{:?}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        print_figure(
-            &format!("the forecast for {what}, seconds"),
+    let name = image_name(count);
+    for (what, arguments) in [
+        (
+            "the forecast for one image",
+            &["images", "--outage", &name][..],
+        ),
+        ("the forecast for all images", &["images", "--outage"]),
+        ("the list of images", &["images"]),
+    ] {
+        let (began, before) = (Instant::now(), processor_seconds(manager)?);
+        for _ in 0..REPEATS {
+            let output = tokio::task::block_in_place(|| run_darner(scene, arguments, ""))?;
+            ensure!(
+                String::from_utf8_lossy(&output.stdout).contains("registry.test/team/app-"),
+                "{:?}",
+                String::from_utf8_lossy(&output.stderr)
+            );
+        }
+        let (took, cpu) = (
             began.elapsed().as_secs_f64(),
+            processor_seconds(manager)? - before,
+        );
+        print_figure(&format!("{what}, seconds"), took / f64::from(REPEATS));
+        print_figure(
+            "and the manager's CPU seconds, with keep-alives",
+            cpu / f64::from(REPEATS),
         );
     }
     Ok(())

@@ -39,7 +39,7 @@ const TARGETS: [(&str, f64); 3] = [
     // The nodes send 1,250 keep-alives a second, and each takes about 0.2 ms. With fewer, a dead node would be found later.
     // Two thirds of a core must remain for the API and for jobs.
     ("steady, hundredths of a core", 33.0),
-    ("memory at its peak, MiB", 512.0),
+    ("memory at its peak, MiB", 400.0),
 ];
 /// The time for the manager's deferred writes to finish before a measurement.
 const SETTLE: Duration = Duration::from_secs(10);
