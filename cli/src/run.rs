@@ -172,7 +172,7 @@ impl RoleProcess {
             command,
             sources,
             settings,
-            identity: IdentityMetrics::new(&metrics),
+            identity: IdentityMetrics::registered(&metrics),
             metrics,
             health: ProcessHealth::default(),
             shutdown: ProcessShutdown::default(),

@@ -144,8 +144,8 @@ impl ManagerInstance {
         Box::pin(async move {
             let part = health.part("manager");
             let identity_metrics = identity;
-            let pull_metrics = PullReportMetrics::new(metrics);
-            let (registry, metrics) = (metrics, ManagerMetrics::new(metrics));
+            let pull_metrics = PullReportMetrics::registered(metrics);
+            let (registry, metrics) = (metrics, ManagerMetrics::registered(metrics));
             let manager = &settings.manager;
             let (rpc, api) = listen(manager).await?;
             let location = DatabaseLocation::of(settings);

@@ -383,7 +383,7 @@ impl MirrorServer {
                 swarm,
                 rules,
                 repair,
-                listening: ListenMetrics::new(metrics),
+                listening: ListenMetrics::registered(metrics),
                 part,
                 shutdown: shutdown.clone(),
             })

@@ -17,24 +17,29 @@ const DECISION_SECONDS: [f64; 9] = [
     0.000_01, 0.000_05, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.02, 0.1,
 ];
 
-/// Clones share the counters.
-#[derive(Debug, Clone)]
-pub(crate) struct SchedulerMetrics {
-    hosts: Family<NodeRoleLabel, Gauge>,
-    tasks: Gauge,
-    participants: Gauge,
-    holdings: Gauge,
-    leases_running: Gauge,
-    leases: Family<LeaseLabel, Counter>,
-    parents_assigned: Counter,
-    messages: Family<DirectionLabel, Counter>,
-    /// The two counters of `messages`, kept here because a look-up for every message costs more
-    /// than counting.
-    received: Counter,
-    sent: Counter,
-    bans: Counter,
-    sessions_closed: Family<ReasonLabel, Counter>,
-    decision: Histogram,
+darner_service::metrics! {
+    /// Clones share the counters.
+    #[derive(Debug, Clone)]
+    pub(crate) struct SchedulerMetrics {
+        hosts: Family<NodeRoleLabel, Gauge> = ("scheduler_hosts", "Connected nodes, by role"),
+        tasks: Gauge = ("scheduler_tasks", "Downloads known to the scheduler"),
+        participants: Gauge = ("scheduler_participants", "Nodes that take part in downloads, added up over all downloads"),
+        holdings: Gauge = ("scheduler_holdings", "Complete blobs and repository records held, added up over all nodes"),
+        leases_running: Gauge = ("scheduler_leases_running", "Leases for upstream reads in force"),
+        leases: Family<LeaseLabel, Counter> = ("scheduler_leases", "Leases for upstream reads, by event"),
+        parents_assigned: Counter = ("scheduler_parents_assigned", "Parents assigned to downloading nodes"),
+        messages: Family<DirectionLabel, Counter> = ("scheduler_messages", "Messages exchanged with nodes, by direction"),
+        /// The two counters of `messages`, kept here because a look-up for every message costs more
+        /// than counting.
+        received: Counter,
+        sent: Counter,
+        bans: Counter = ("scheduler_bans", "Hosts banned as parents because they sent wrong bytes"),
+        sessions_closed: Family<ReasonLabel, Counter> = (
+            "scheduler_sessions_closed",
+            "Sessions closed by the scheduler, by reason"
+        ),
+        decision: Histogram = ("scheduler_decision_seconds", "Time to process one event", Histogram::new(DECISION_SECONDS)),
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -59,89 +64,13 @@ struct ReasonLabel {
 
 impl SchedulerMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let messages = Family::<DirectionLabel, Counter>::default();
-        let message = |direction| messages.get_or_create_owned(&DirectionLabel { direction });
-        let (received, sent) = (message("in"), message("out"));
-        let new = Self {
-            hosts: Family::default(),
-            tasks: Gauge::default(),
-            participants: Gauge::default(),
-            holdings: Gauge::default(),
-            leases_running: Gauge::default(),
-            leases: Family::default(),
-            parents_assigned: Counter::default(),
-            messages,
-            received,
-            sent,
-            bans: Counter::default(),
-            sessions_closed: Family::default(),
-            decision: Histogram::new(DECISION_SECONDS),
+        let mut new = Self::registered(metrics);
+        let message = |direction| {
+            new.messages
+                .get_or_create_owned(&DirectionLabel { direction })
         };
-        new.register(metrics);
+        (new.received, new.sent) = (message("in"), message("out"));
         new
-    }
-
-    fn register(&self, metrics: &MetricsRegistry) {
-        metrics.register(|registry| {
-            let mut gauge = |name: &str, help: &str, gauge: &Gauge| {
-                registry.register(name, help, gauge.clone());
-            };
-            gauge(
-                "scheduler_tasks",
-                "Downloads known to the scheduler",
-                &self.tasks,
-            );
-            gauge(
-                "scheduler_participants",
-                "Nodes that take part in downloads, added up over all downloads",
-                &self.participants,
-            );
-            gauge(
-                "scheduler_holdings",
-                "Complete blobs and repository records held, added up over all nodes",
-                &self.holdings,
-            );
-            gauge(
-                "scheduler_leases_running",
-                "Leases for upstream reads in force",
-                &self.leases_running,
-            );
-            registry.register(
-                "scheduler_hosts",
-                "Connected nodes, by role",
-                self.hosts.clone(),
-            );
-            registry.register(
-                "scheduler_leases",
-                "Leases for upstream reads, by event",
-                self.leases.clone(),
-            );
-            registry.register(
-                "scheduler_parents_assigned",
-                "Parents assigned to downloading nodes",
-                self.parents_assigned.clone(),
-            );
-            registry.register(
-                "scheduler_messages",
-                "Messages exchanged with nodes, by direction",
-                self.messages.clone(),
-            );
-            registry.register(
-                "scheduler_bans",
-                "Hosts banned as parents because they sent wrong bytes",
-                self.bans.clone(),
-            );
-            registry.register(
-                "scheduler_sessions_closed",
-                "Sessions closed by the scheduler, by reason",
-                self.sessions_closed.clone(),
-            );
-            registry.register(
-                "scheduler_decision_seconds",
-                "Time to process one event",
-                self.decision.clone(),
-            );
-        });
     }
 
     pub(crate) fn set_totals(&self, totals: SchedulerTotals) {

@@ -141,14 +141,10 @@ impl ProcessHealth {
         metrics: &MetricsRegistry,
         mut publish: impl AsyncFnMut(Vec<(&'static str, String)>),
     ) -> Infallible {
-        let degraded: Family<PartLabel, Gauge> = Family::default();
-        metrics.register(|registry| {
-            registry.register(
-                "degraded",
-                "1 while this part of the process lacks something: `/readyz` says what, and what to do",
-                degraded.clone(),
-            );
-        });
+        let degraded: Family<PartLabel, Gauge> = metrics.add(
+            "degraded",
+            "1 while this part of the process lacks something: `/readyz` says what, and what to do",
+        );
         let mut known: BTreeMap<&'static str, bool> = BTreeMap::new();
         loop {
             let now = self.degraded();

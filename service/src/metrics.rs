@@ -9,11 +9,40 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry};
 
 mod classic;
 pub(crate) mod new_series;
 mod process;
+
+/// Declares a struct of metrics. A field is `name: Type = ("metric_name", "help")`, with the initial value as a third part
+/// if the type has no default. A field without a name and help is no metric.
+///
+/// `registered` creates the struct and registers its metrics. Nothing exports those of `default`.
+#[macro_export]
+macro_rules! metrics {
+    (@value) => { Default::default() };
+    (@value $value:expr) => { $value };
+    ($(#[$meta:meta])* $vis:vis struct $name:ident {
+        $($(#[$doc:meta])* $field_vis:vis $field:ident: $type:ty $(= ($metric:literal, $help:literal $(, $value:expr)?))?,)*
+    }) => {
+        $(#[$meta])* $vis struct $name { $($(#[$doc])* $field_vis $field: $type,)* }
+
+        impl Default for $name {
+            fn default() -> Self {
+                Self { $($field: $crate::metrics!(@value $($($value)?)?),)* }
+            }
+        }
+
+        impl $name {
+            $vis fn registered(metrics: &$crate::metrics::MetricsRegistry) -> Self {
+                let new = Self::default();
+                metrics.register(|registry| { $($(registry.register($metric, $help, new.$field.clone());)?)* });
+                new
+            }
+        }
+    };
+}
 
 /// Clones share the metrics. Their names begin with `darner_`.
 #[derive(Debug, Clone)]
@@ -50,30 +79,33 @@ struct BuildLabels {
 
 impl Default for MetricsRegistry {
     fn default() -> Self {
-        let mut registry = Registry::with_prefix("darner");
-        let build: Family<BuildLabels, Gauge> = Family::default();
-        registry.register(
-            "build_info",
-            "Version and revision of this build",
-            build.clone(),
-        );
+        let mut process = Registry::default();
+        process.register_collector(Box::new(process::ProcessCollector));
+        let metrics = Self {
+            registry: Arc::new(Mutex::new(Registry::with_prefix("darner"))),
+            process: Arc::new(Mutex::new(process)),
+            readers: Arc::default(),
+            updaters: Arc::default(),
+        };
+        let build: Family<BuildLabels, Gauge> =
+            metrics.add("build_info", "Version and revision of this build");
         let labels = BuildLabels {
             version: crate::version::NUMBER,
             revision: crate::version::commit().unwrap_or("unknown"),
         };
         build.get_or_create(&labels).set(1);
-        let mut process = Registry::default();
-        process.register_collector(Box::new(process::ProcessCollector));
-        Self {
-            registry: Arc::new(Mutex::new(registry)),
-            process: Arc::new(Mutex::new(process)),
-            readers: Arc::default(),
-            updaters: Arc::default(),
-        }
+        metrics
     }
 }
 
 impl MetricsRegistry {
+    /// Registers a single metric. [`metrics!`](crate::metrics!) declares several. Clones of `M` must share their values.
+    pub fn add<M: Metric + Clone + Default>(&self, name: &str, help: &str) -> M {
+        let metric = M::default();
+        self.register(|registry| registry.register(name, help, metric.clone()));
+        metric
+    }
+
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.registry.lock())
     }

@@ -318,7 +318,7 @@ fn role(member: Member) -> Role {
 
 async fn start_scheduler(settings: Settings) -> Result<ProcessShutdown> {
     let (metrics, health, shutdown) = Default::default();
-    let counted = IdentityMetrics::new(&metrics);
+    let counted = IdentityMetrics::registered(&metrics);
     let identity = ProcessIdentity::open(&settings, Role::Scheduler, &counted, &shutdown).await?;
     let scheduler = BoundScheduler::bind(&settings, &metrics, &health, identity, &shutdown);
     scheduler.await?.serve();
@@ -327,7 +327,7 @@ async fn start_scheduler(settings: Settings) -> Result<ProcessShutdown> {
 
 async fn start_mirror(settings: Settings) -> Result<RunningMember> {
     let (metrics, health, shutdown): (_, ProcessHealth, _) = Default::default();
-    let (counted, role) = (IdentityMetrics::new(&metrics), settings.mirror.role);
+    let (counted, role) = (IdentityMetrics::registered(&metrics), settings.mirror.role);
     let source = CertificateSource::new(&settings, role, None)?;
     let identity = source.start(&counted, &health, &shutdown).await?;
     if settings.gossip.enabled {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use darner_api::pulls::totals::{NamedTotal, TotalKind};
 use darner_api::pulls::waits::PodWait;
-use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -15,15 +14,27 @@ const WAIT_SECONDS: [f64; 16] = [
     0.5, 1.0, 2.0, 3.0, 5.0, 7.5, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0, 120.0, 300.0, 600.0, 1800.0,
 ];
 
-#[derive(Debug, Clone)]
-pub(crate) struct PullReportMetrics {
-    served: Counter,
-    upstream: Counter,
-    cross_zone: Counter,
-    bypassed: Family<BypassLabel, Counter>,
-    pod_waits: Histogram,
-    pub(super) dropped: Counter,
-    pub(super) deferred: Counter,
+darner_service::metrics! {
+    #[derive(Debug, Clone)]
+    pub(crate) struct PullReportMetrics {
+        served: Counter = ("manager_served_bytes", "Bytes of layers and files that nodes sent to clients"),
+        upstream: Counter = ("manager_upstream_bytes", "Bytes that nodes read upstream, also as seeds and for preheats"),
+        cross_zone: Counter = ("manager_cross_zone_bytes", "Bytes that nodes got from nodes in other zones"),
+        bypassed: Family<BypassLabel, Counter> = ("manager_bypassed_pulls", "Pulls that mirrors left to the registry"),
+        pod_waits: Histogram = (
+            "manager_pod_wait_seconds",
+            "Time that pods waited for images that had to be downloaded, by the kubelets' events",
+            Histogram::new(WAIT_SECONDS)
+        ),
+        pub(super) dropped: Counter = (
+            "manager_dropped_pull_records",
+            "Records that nodes dropped before they could report them"
+        ),
+        pub(super) deferred: Counter = (
+            "manager_deferred_pull_reports",
+            "Reports that nodes must repeat because the database is slow or fails"
+        ),
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -31,63 +42,7 @@ struct BypassLabel {
     problem: &'static str,
 }
 
-impl Default for PullReportMetrics {
-    fn default() -> Self {
-        Self {
-            served: Counter::default(),
-            upstream: Counter::default(),
-            cross_zone: Counter::default(),
-            bypassed: Family::default(),
-            pod_waits: Histogram::new(WAIT_SECONDS),
-            dropped: Counter::default(),
-            deferred: Counter::default(),
-        }
-    }
-}
-
 impl PullReportMetrics {
-    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "manager_served_bytes",
-                "Bytes of layers and files that nodes sent to clients",
-                new.served.clone(),
-            );
-            registry.register(
-                "manager_upstream_bytes",
-                "Bytes that nodes read upstream, also as seeds and for preheats",
-                new.upstream.clone(),
-            );
-            registry.register(
-                "manager_cross_zone_bytes",
-                "Bytes that nodes got from nodes in other zones",
-                new.cross_zone.clone(),
-            );
-            registry.register(
-                "manager_bypassed_pulls",
-                "Pulls that mirrors left to the registry",
-                new.bypassed.clone(),
-            );
-            registry.register(
-                "manager_pod_wait_seconds",
-                "Time that pods waited for images that had to be downloaded, by the kubelets' events",
-                new.pod_waits.clone(),
-            );
-            registry.register(
-                "manager_dropped_pull_records",
-                "Records that nodes dropped before they could report them",
-                new.dropped.clone(),
-            );
-            registry.register(
-                "manager_deferred_pull_reports",
-                "Reports that nodes must repeat because the database is slow or fails",
-                new.deferred.clone(),
-            );
-        });
-        new
-    }
-
     pub(super) fn count_wait(&self, wait: &PodWait) {
         self.pod_waits
             .observe(Duration::from_millis(wait.ready_ms).as_secs_f64());

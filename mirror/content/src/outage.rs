@@ -77,14 +77,7 @@ struct ReceiverLabel {
 impl OutageCover {
     /// It opens nothing before [`OutageCover::set_entries`].
     pub fn new(settings: &Settings, metrics: &MetricsRegistry) -> Self {
-        let opened = Family::default();
-        metrics.register(|registry| {
-            registry.register(
-                "private_opened_in_outage",
-                "Requests that were served without the registry's permission under `open_in_outage`, by receiver: a client, or another node",
-                opened.clone(),
-            );
-        });
+        let opened: Family<ReceiverLabel, Counter> = metrics.add("private_opened_in_outage", "Requests that were served without the registry's permission under `open_in_outage`, by receiver: a client, or another node");
         Self(Arc::new(OutageCoverInner {
             entries: watch::Sender::default(),
             always_down: settings.registry.assume_down.clone(),

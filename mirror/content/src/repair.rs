@@ -61,18 +61,14 @@ impl Repair {
         content: &ContentService,
         metrics: &MetricsRegistry,
     ) -> Self {
-        let repairs = Family::<RepairOutcomeLabel, Counter>::default();
+        let repairs: Family<RepairOutcomeLabel, Counter> = metrics.add(
+            "store_repairs",
+            "Corrupt or missing blobs, by whether they could be fetched again",
+        );
         // Both are there from the start, so that a first failure shows as a change.
         for outcome in ["repaired", "failed"] {
             drop(repairs.get_or_create(&RepairOutcomeLabel { outcome }));
         }
-        metrics.register(|registry| {
-            registry.register(
-                "store_repairs",
-                "Corrupt or missing blobs, by whether they could be fetched again",
-                repairs.clone(),
-            );
-        });
         Self {
             public: public.clone(),
             private: private.cloned(),

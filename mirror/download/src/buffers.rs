@@ -76,14 +76,10 @@ impl Drop for BufferReuse {
 impl Buffers {
     /// Creates an empty pool and registers its gauge.
     pub fn new(metrics: &MetricsRegistry) -> Self {
-        let in_use = Gauge::default();
-        metrics.register(|registry| {
-            registry.register(
-                "piece_buffers_bytes",
-                "Memory of buffers for pieces that are being received, hashed or written",
-                in_use.clone(),
-            );
-        });
+        let in_use: Gauge = metrics.add(
+            "piece_buffers_bytes",
+            "Memory of buffers for pieces that are being received, hashed or written",
+        );
         Self(Arc::new(PieceBufferPool {
             units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
             with_windows: Arc::new(Semaphore::new((MAX_WITH_WINDOWS / UNIT) as usize)),

@@ -8,14 +8,16 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-/// Counters of all downloads. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub struct DownloadMetrics {
-    fetched_bytes: Family<FromLabel, Counter>,
-    pieces: Family<FromLabel, Counter>,
-    piece_failures: Family<FailureLabel, Counter>,
-    tasks: Family<OutcomeLabel, Counter>,
-    running: Gauge,
+darner_service::metrics! {
+    /// Counters of all downloads. Clones share them.
+    #[derive(Debug, Clone)]
+    pub struct DownloadMetrics {
+        fetched_bytes: Family<FromLabel, Counter> = ("fetched_bytes", "Bytes of verified pieces received, by source"),
+        pieces: Family<FromLabel, Counter> = ("pieces", "Verified pieces received, by source"),
+        piece_failures: Family<FailureLabel, Counter> = ("piece_failures", "Failed requests to parents, by kind of failure"),
+        tasks: Family<OutcomeLabel, Counter> = ("tasks", "Finished downloads, by outcome"),
+        running: Gauge = ("tasks_running", "Downloads in progress"),
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -35,30 +37,7 @@ struct OutcomeLabel {
 
 impl DownloadMetrics {
     pub fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "fetched_bytes",
-                "Bytes of verified pieces received, by source",
-                new.fetched_bytes.clone(),
-            );
-            registry.register(
-                "pieces",
-                "Verified pieces received, by source",
-                new.pieces.clone(),
-            );
-            registry.register(
-                "piece_failures",
-                "Failed requests to parents, by kind of failure",
-                new.piece_failures.clone(),
-            );
-            registry.register("tasks", "Finished downloads, by outcome", new.tasks.clone());
-            registry.register(
-                "tasks_running",
-                "Downloads in progress",
-                new.running.clone(),
-            );
-        });
+        let new = Self::registered(metrics);
         metrics.add_figures(&new, |new, figures| {
             figures.running = new.running.get().try_into().unwrap_or(0);
         });

@@ -1,14 +1,15 @@
-use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-/// Clones share the counters.
-#[derive(Debug, Clone, Default)]
-pub struct ListenMetrics {
-    open: Family<ListenerLabel, Gauge>,
-    refused: Family<RefusalLabels, Counter>,
+darner_service::metrics! {
+    /// Clones share the counters.
+    #[derive(Debug, Clone)]
+    pub struct ListenMetrics {
+        open: Family<ListenerLabel, Gauge> = ("connections", "Open connections"),
+        refused: Family<RefusalLabels, Counter> = ("connections_refused", "Connections refused, by reason"),
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,19 +45,6 @@ struct RefusalLabels {
 }
 
 impl ListenMetrics {
-    pub fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register("connections", "Open connections", new.open.clone());
-            registry.register(
-                "connections_refused",
-                "Connections refused, by reason",
-                new.refused.clone(),
-            );
-        });
-        new
-    }
-
     pub(super) fn refused(&self, listener: &'static str, refused: ConnectionRefusal) {
         let kind = refused.as_str();
         self.refused
@@ -83,12 +71,14 @@ impl Drop for OpenConnectionGuard {
 
 #[cfg(test)]
 mod tests {
+    use darner_service::metrics::MetricsRegistry;
+
     use super::*;
 
     #[test]
     fn counts_open_and_refused_connections() {
         let metrics = MetricsRegistry::default();
-        let counted = ListenMetrics::new(&metrics);
+        let counted = ListenMetrics::registered(&metrics);
         let text = || {
             let mut text = String::new();
             metrics

@@ -128,20 +128,14 @@ struct BandwidthDirectionLabel {
 impl Bandwidth {
     /// Creates the limits from `settings`; unset ones are unlimited.
     pub fn new(settings: &settings::LimitsSettings, metrics: &MetricsRegistry) -> Self {
-        let limits: Family<BandwidthDirectionLabel, Gauge> = Family::default();
-        let waits: Family<BandwidthDirectionLabel, Counter<f64, AtomicU64>> = Family::default();
-        metrics.register(|registry| {
-            registry.register(
-                "bandwidth_limit_bytes_per_second",
-                "Bandwidth limit in bytes per second, where one is set",
-                limits.clone(),
-            );
-            registry.register(
-                "bandwidth_waited_seconds",
-                "Total time that transfers have waited for a bandwidth limit",
-                waits.clone(),
-            );
-        });
+        let limits: Family<BandwidthDirectionLabel, Gauge> = metrics.add(
+            "bandwidth_limit_bytes_per_second",
+            "Bandwidth limit in bytes per second, where one is set",
+        );
+        let waits: Family<BandwidthDirectionLabel, Counter<f64, AtomicU64>> = metrics.add(
+            "bandwidth_waited_seconds",
+            "Total time that transfers have waited for a bandwidth limit",
+        );
         let limit = |direction| {
             BandwidthLimit::new(
                 0,

@@ -96,46 +96,24 @@ pub struct PeerServerState {
     pub shutdown: ProcessShutdown,
 }
 
-/// Clones share the counters.
-#[derive(Debug, Clone, Default)]
-pub struct PiecesMetrics {
-    uploaded_bytes: Counter,
-    uploads: Counter,
-    busy: Counter,
-    uploading: Gauge,
-    forbidden: Counter,
+darner_service::metrics! {
+    /// Clones share the counters.
+    #[derive(Debug, Clone)]
+    pub struct PiecesMetrics {
+        uploaded_bytes: Counter = ("uploaded_bytes", "Bytes of pieces sent to peers"),
+        uploads: Counter = ("uploads", "Finished uploads, each of some consecutive pieces"),
+        busy: Counter = ("uploads_busy", "Requests of peers refused because no upload slot was free"),
+        uploading: Gauge = ("uploads_running", "Uploads in progress, each of some consecutive pieces"),
+        forbidden: Counter = (
+            "private_refused",
+            "Requests of nodes for private content refused because their proof of its key was wrong"
+        ),
+    }
 }
 
 impl PiecesMetrics {
     pub fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "uploaded_bytes",
-                "Bytes of pieces sent to peers",
-                new.uploaded_bytes.clone(),
-            );
-            registry.register(
-                "uploads",
-                "Finished uploads, each of some consecutive pieces",
-                new.uploads.clone(),
-            );
-            registry.register(
-                "uploads_busy",
-                "Requests of peers refused because no upload slot was free",
-                new.busy.clone(),
-            );
-            registry.register(
-                "uploads_running",
-                "Uploads in progress, each of some consecutive pieces",
-                new.uploading.clone(),
-            );
-            registry.register(
-                "private_refused",
-                "Requests of nodes for private content refused because their proof of its key was wrong",
-                new.forbidden.clone(),
-            );
-        });
+        let new = Self::registered(metrics);
         metrics.add_figures(&new, |new, figures| {
             figures.uploaded_bytes = new.uploaded_bytes.get();
         });

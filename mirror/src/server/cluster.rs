@@ -96,7 +96,7 @@ pub(super) fn gossip(
         join: settings.gossip.join.clone(),
         service: KubernetesService::of(&settings.gossip).map(|service| Arc::new(service) as _),
     };
-    let metrics = GossipMetrics::new(metrics);
+    let metrics = GossipMetrics::registered(metrics);
     let gossip = GossipHandle::start(options, identity, metrics, shutdown);
     let (handle, ending) = (gossip.clone(), shutdown.clone());
     shutdown.spawn(async move {

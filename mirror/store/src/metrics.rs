@@ -10,7 +10,6 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 
 use super::error::StoreError;
 use super::ledger::LedgerTotals;
@@ -51,26 +50,46 @@ impl GaugePart {
     }
 }
 
-/// Clones share the counters.
-#[derive(Debug, Clone, Default)]
-struct MetricsOfAllStores {
-    bytes: Gauge<u64, AtomicU64>,
-    blobs: Gauge<u64, AtomicU64>,
-    of_runtime: Gauge<u64, AtomicU64>,
-    capacity: Gauge<u64, AtomicU64>,
-    runtime_disk: Gauge<u64, AtomicU64>,
-    runtime_room: Gauge<u64, AtomicU64>,
-    evictions: Counter,
-    evicted_bytes: Counter,
-    quarantined: Counter,
-    scrubbed_bytes: Counter,
-    scrub_passes: Counter,
-    /// For each store, whether it has completed a scrub since `scrub_passes` last rose.
-    has_scrubbed: Arc<Mutex<Vec<bool>>>,
-    scrub_completed: Gauge<f64, AtomicU64>,
-    scrub_interval: Gauge<f64, AtomicU64>,
-    scrub_share: Gauge<f64, AtomicU64>,
-    errors: Family<KindLabel, Counter>,
+darner_service::metrics! {
+    /// Clones share the counters.
+    #[derive(Debug, Clone)]
+    struct MetricsOfAllStores {
+        bytes: Gauge<u64, AtomicU64> = (
+            "store_bytes",
+            "Disk space used by public and private content, including downloads in progress"
+        ),
+        blobs: Gauge<u64, AtomicU64> = ("store_blobs", "Complete blobs in the store"),
+        of_runtime: Gauge<u64, AtomicU64> = (
+            "store_shared_bytes",
+            "Content read from the container runtime's files instead of a copy in the store"
+        ),
+        capacity: Gauge<u64, AtomicU64> = ("store_capacity_bytes", "Disk space that public and private content may use"),
+        runtime_disk: Gauge<u64, AtomicU64> = (
+            "runtime_disk_bytes",
+            "Size of the container runtime's disk: that of runtime_content, else the store's"
+        ),
+        runtime_room: Gauge<u64, AtomicU64> = (
+            "runtime_disk_room_bytes",
+            "Space on that disk above the share to keep free, with what the store would evict"
+        ),
+        evictions: Counter = ("store_evictions", "Evicted blobs and unfinished downloads"),
+        evicted_bytes: Counter = ("store_evicted_bytes", "Bytes of evicted blobs and unfinished downloads"),
+        quarantined: Counter = ("store_quarantined", "Corrupt blobs moved to quarantine"),
+        scrubbed_bytes: Counter = ("store_scrubbed_bytes", "Bytes read by scrubs"),
+        scrub_passes: Counter = ("store_scrub_passes", "Completed scrubs of the store"),
+        /// For each store, whether it has completed a scrub since `scrub_passes` last rose.
+        has_scrubbed: Arc<Mutex<Vec<bool>>>,
+        scrub_completed: Gauge<f64, AtomicU64> = (
+            "store_scrub_completed_timestamp_seconds",
+            "When the last scrub of the store was completed; 0 before the first of this process"
+        ),
+        scrub_interval: Gauge<f64, AtomicU64> = (
+            "store_scrub_interval_seconds",
+            "Time from the start of a scrub to that of the next; 0 if scrubbing is off"
+        ),
+        scrub_share: Gauge<f64, AtomicU64> = ("store_scrub_share_ratio", "Largest share of time that scrubbing may take"),
+        errors: Family<KindLabel, Counter> = ("store_errors", "Failed operations of the store, by cause"),
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -80,94 +99,13 @@ struct KindLabel {
 
 impl MetricsOfAllStores {
     fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "store_bytes",
-                "Disk space used by public and private content, including downloads in progress",
-                new.bytes.clone(),
-            );
-            registry.register(
-                "store_blobs",
-                "Complete blobs in the store",
-                new.blobs.clone(),
-            );
-            registry.register(
-                "store_shared_bytes",
-                "Content read from the container runtime's files instead of a copy in the store",
-                new.of_runtime.clone(),
-            );
-            registry.register(
-                "store_capacity_bytes",
-                "Disk space that public and private content may use",
-                new.capacity.clone(),
-            );
-            registry.register(
-                "runtime_disk_bytes",
-                "Size of the container runtime's disk: that of runtime_content, else the store's",
-                new.runtime_disk.clone(),
-            );
-            registry.register(
-                "runtime_disk_room_bytes",
-                "Space on that disk above the share to keep free, with what the store would evict",
-                new.runtime_room.clone(),
-            );
-            registry.register(
-                "store_evictions",
-                "Evicted blobs and unfinished downloads",
-                new.evictions.clone(),
-            );
-            registry.register(
-                "store_evicted_bytes",
-                "Bytes of evicted blobs and unfinished downloads",
-                new.evicted_bytes.clone(),
-            );
-            registry.register(
-                "store_quarantined",
-                "Corrupt blobs moved to quarantine",
-                new.quarantined.clone(),
-            );
-            new.register_scrub(registry);
-            registry.register(
-                "store_errors",
-                "Failed operations of the store, by cause",
-                new.errors.clone(),
-            );
-        });
+        let new = Self::registered(metrics);
         metrics.add_figures(&new, |new, figures| {
             figures.held_bytes = new.bytes.get();
             figures.shared_bytes = new.of_runtime.get();
             figures.capacity_bytes = new.capacity.get();
         });
         new
-    }
-
-    fn register_scrub(&self, registry: &mut Registry) {
-        registry.register(
-            "store_scrubbed_bytes",
-            "Bytes read by scrubs",
-            self.scrubbed_bytes.clone(),
-        );
-        registry.register(
-            "store_scrub_passes",
-            "Completed scrubs of the store",
-            self.scrub_passes.clone(),
-        );
-        registry.register(
-            "store_scrub_completed_timestamp_seconds",
-            "When the last scrub of the store was completed; 0 before the first of this process",
-            self.scrub_completed.clone(),
-        );
-        registry.register(
-            "store_scrub_interval_seconds",
-            "Time from the start of a scrub to that of the next; 0 if scrubbing is off",
-            self.scrub_interval.clone(),
-        );
-        registry.register(
-            "store_scrub_share_ratio",
-            "Largest share of time that scrubbing may take",
-            self.scrub_share.clone(),
-        );
     }
 
     fn add_store(self) -> StoreMetrics {

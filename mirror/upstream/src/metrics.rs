@@ -38,23 +38,43 @@ pub(super) enum UpstreamRequestKind {
     File,
 }
 
-/// Counters of all registries. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub(super) struct UpstreamMetrics {
-    requests: Family<RequestLabel, Counter>,
-    bytes: Family<BytesLabel, Counter>,
-    errors: Family<ErrorLabel, Counter>,
-    successes: Family<RegistryLabel, Counter>,
-    failing: Family<RegistryLabel, Gauge>,
-    connections: Family<RegistryLabel, Gauge>,
-    rate_limited: Family<RegistryLabel, Counter>,
-    allowed: Family<RegistryLabel, Gauge>,
-    remaining: Family<RegistryLabel, Gauge>,
-    quiet_until: Family<RegistryLabel, Gauge>,
-    /// The registries that were contacted, by label.
-    reports: Arc<Mutex<BTreeMap<Arc<str>, RegistryReport>>>,
-    /// The hosts below patterns that have their own labels, the oldest first.
-    named_hosts: Arc<Mutex<Vec<Arc<str>>>>,
+darner_service::metrics! {
+    /// Counters of all registries. Clones share them.
+    #[derive(Debug, Clone)]
+    pub(super) struct UpstreamMetrics {
+        requests: Family<RequestLabel, Counter> = (
+            "upstream_requests",
+            "HTTP requests to registries and the hosts they redirect to, by status class"
+        ),
+        bytes: Family<BytesLabel, Counter> = ("upstream_bytes", "Bytes of response bodies received from registries"),
+        errors: Family<ErrorLabel, Counter> = ("upstream_errors", "Failed reads from registries, by kind of failure"),
+        successes: Family<RegistryLabel, Counter> = (
+            "upstream_successes",
+            "Responses that show that a registry works: content, or that it has none for the client"
+        ),
+        failing: Family<RegistryLabel, Gauge> = (
+            "upstream_failing",
+            "1 if this node's last reads from the registry have failed, the latest within ten minutes"
+        ),
+        connections: Family<RegistryLabel, Gauge> = ("upstream_connections", "Requests to registries in progress"),
+        rate_limited: Family<RegistryLabel, Counter> = ("upstream_rate_limited", "Responses with status 429 from registries"),
+        allowed: Family<RegistryLabel, Gauge> = (
+            "upstream_rate_limit",
+            "Requests that the registry allows in its window, by its last RateLimit headers"
+        ),
+        remaining: Family<RegistryLabel, Gauge> = (
+            "upstream_rate_limit_remaining",
+            "Requests left in that window, by its last RateLimit headers"
+        ),
+        quiet_until: Family<RegistryLabel, Gauge> = (
+            "upstream_quiet_until_timestamp_seconds",
+            "Unix time until which the registry's rate limit is known to hold"
+        ),
+        /// The registries that were contacted, by label.
+        reports: Arc<Mutex<BTreeMap<Arc<str>, RegistryReport>>>,
+        /// The hosts below patterns that have their own labels, the oldest first.
+        named_hosts: Arc<Mutex<Vec<Arc<str>>>>,
+    }
 }
 
 /// What the manager is sent about one registry.
@@ -113,59 +133,7 @@ struct RegistryLabel {
 
 impl UpstreamMetrics {
     pub(super) fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "upstream_requests",
-                "HTTP requests to registries and the hosts they redirect to, by status class",
-                new.requests.clone(),
-            );
-            registry.register(
-                "upstream_bytes",
-                "Bytes of response bodies received from registries",
-                new.bytes.clone(),
-            );
-            registry.register(
-                "upstream_errors",
-                "Failed reads from registries, by kind of failure",
-                new.errors.clone(),
-            );
-            registry.register(
-                "upstream_successes",
-                "Responses that show that a registry works: content, or that it has none for the client",
-                new.successes.clone(),
-            );
-            registry.register(
-                "upstream_failing",
-                "1 if this node's last reads from the registry have failed, the latest within ten minutes",
-                new.failing.clone(),
-            );
-            registry.register(
-                "upstream_connections",
-                "Requests to registries in progress",
-                new.connections.clone(),
-            );
-            registry.register(
-                "upstream_rate_limited",
-                "Responses with status 429 from registries",
-                new.rate_limited.clone(),
-            );
-            registry.register(
-                "upstream_rate_limit",
-                "Requests that the registry allows in its window, by its last RateLimit headers",
-                new.allowed.clone(),
-            );
-            registry.register(
-                "upstream_rate_limit_remaining",
-                "Requests left in that window, by its last RateLimit headers",
-                new.remaining.clone(),
-            );
-            registry.register(
-                "upstream_quiet_until_timestamp_seconds",
-                "Unix time until which the registry's rate limit is known to hold",
-                new.quiet_until.clone(),
-            );
-        });
+        let new = Self::registered(metrics);
         metrics.add_figures(&new, Self::read);
         let scraped = new.clone();
         metrics.before_each_scrape(move || scraped.update_failing());

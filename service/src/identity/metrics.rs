@@ -6,15 +6,22 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::peer::{Peer, PeerRole};
-use crate::metrics::MetricsRegistry;
 
-/// Clones share the metrics; a process has one for all its roles.
-#[derive(Debug, Clone, Default)]
-pub struct IdentityMetrics {
-    expiry: Family<CertificateLabel, Gauge>,
-    refused: Family<RefusalLabel, Counter>,
-    renewals: Family<CertificateLabel, Counter>,
-    insecure: Gauge,
+crate::metrics! {
+    /// Clones share the metrics; a process has one for all its roles.
+    #[derive(Debug, Clone)]
+    pub struct IdentityMetrics {
+        expiry: Family<CertificateLabel, Gauge> = (
+            "identity_certificate_expiry_timestamp_seconds",
+            "Unix time at which this process's certificate expires, by role"
+        ),
+        refused: Family<RefusalLabel, Counter> = (
+            "identity_handshakes_refused",
+            "Connections refused because the other side's certificate was missing or not valid, by reason"
+        ),
+        renewals: Family<CertificateLabel, Counter> = ("identity_renewals", "Renewals of this process's certificate, by role"),
+        insecure: Gauge = ("identity_insecure", "1 if [identity] insecure is set and processes talk in plain text"),
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -59,33 +66,6 @@ impl fmt::Display for PeerRefusal {
 }
 
 impl IdentityMetrics {
-    pub fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "identity_certificate_expiry_timestamp_seconds",
-                "Unix time at which this process's certificate expires, by role",
-                new.expiry.clone(),
-            );
-            registry.register(
-                "identity_handshakes_refused",
-                "Connections refused because the other side's certificate was missing or not valid, by reason",
-                new.refused.clone(),
-            );
-            registry.register(
-                "identity_renewals",
-                "Renewals of this process's certificate, by role",
-                new.renewals.clone(),
-            );
-            registry.register(
-                "identity_insecure",
-                "1 if [identity] insecure is set and processes talk in plain text",
-                new.insecure.clone(),
-            );
-        });
-        new
-    }
-
     pub(super) fn refused(&self, reason: PeerRefusal) {
         let reason = reason.label();
         let counter = self.refused.get_or_create_owned(&RefusalLabel { reason });

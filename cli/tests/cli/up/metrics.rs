@@ -66,7 +66,7 @@ fn registered(part: &str) -> Metrics {
                 let text = fs::read_to_string(&path).unwrap();
                 // Skip metrics that only tests register.
                 let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-                if code.contains("registry.register(") && !path.ends_with("tests.rs") {
+                if !path.ends_with("tests.rs") {
                     metrics.extend(registrations(code));
                 }
             }
@@ -75,22 +75,20 @@ fn registered(part: &str) -> Metrics {
     metrics
 }
 
-/// Finds `("name", "help", new.field.clone())` as the arguments of any call.
+/// Finds `: Type = ("name", "help"`, with or without `metrics.add` before the parenthesis.
 fn registrations(code: &str) -> Vec<(String, Metric)> {
-    let calls = code.split('(').skip(1);
+    let calls = code.match_indices('(');
     calls
-        .filter_map(|call| {
-            let (name, rest) = literal(call)?;
-            let (help, rest) = literal(rest.strip_prefix(',')?)?;
-            let field = rest.strip_prefix(',')?.split([',', ')', '(']).next()?;
-            let field = field.trim().trim_end_matches(".clone");
-            let field = field.rsplit(['.', '&']).next()?;
-            let declared = declared(code, field);
+        .filter_map(|(at, _)| {
+            let (name, rest) = literal(&code[at + 1..])?;
+            let (help, _) = literal(rest.strip_prefix(',')?)?;
+            let before = code[..at].trim_end_matches("metrics.add").trim_end();
+            let (_, declared) = before.strip_suffix('=')?.rsplit_once(": ")?;
             let kind = KINDS.into_iter().find(|kind| declared.contains(kind))?;
             let total = if kind == "Counter" { "_total" } else { "" };
             let metric = Metric {
                 kind: kind.to_lowercase(),
-                labels: labels(code, &declared),
+                labels: labels(code, declared),
                 help: format!("{help}."),
             };
             Some((format!("{PREFIX}{name}{total}"), metric))
@@ -101,21 +99,6 @@ fn registrations(code: &str) -> Vec<(String, Metric)> {
 /// The string that `text` starts with, and what comes after it.
 fn literal(text: &str) -> Option<(&str, &str)> {
     text.trim_start().strip_prefix('"')?.split_once('"')
-}
-
-/// The type that a field or variable is declared with.
-fn declared(code: &str, field: &str) -> String {
-    let name = format!("{field}: ");
-    let declarations = code.lines().filter_map(|line| {
-        let (before, rest) = line.split_once(&name)?;
-        let whole = !before.ends_with(|last: char| last.is_alphanumeric() || last == '_');
-        // In a struct literal, the field name is followed by a value, not a type.
-        let declared = rest.split(" = ").next()?;
-        (whole && !declared.contains("::")).then_some(declared)
-    });
-    let mut types =
-        declarations.filter(|declared| KINDS.iter().any(|kind| declared.contains(kind)));
-    types.next().unwrap_or_default().to_owned()
 }
 
 /// The fields of the labels' struct.

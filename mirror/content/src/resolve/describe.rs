@@ -153,14 +153,7 @@ struct DecisionLabel {
 
 impl DecisionMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let decisions = Family::default();
-        metrics.register(|registry| {
-            registry.register(
-                "private_decisions",
-                "Requests for private content, by decision: served, served under an earlier permission, answered by the registry, or sent to it",
-                decisions.clone(),
-            );
-        });
+        let decisions: Family<DecisionLabel, Counter> = metrics.add("private_decisions", "Requests for private content, by decision: served, served under an earlier permission, answered by the registry, or sent to it");
         Self { decisions }
     }
 

@@ -4,11 +4,16 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 
-/// Clones share the counters.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct FileMetrics {
-    answers: Family<FileOutcomeLabel, Counter>,
-    bytes: Family<FileSourceLabel, Counter>,
+darner_service::metrics! {
+    /// Clones share the counters.
+    #[derive(Debug, Clone)]
+    pub(crate) struct FileMetrics {
+        answers: Family<FileOutcomeLabel, Counter> = ("file_requests", "Requests for files, by outcome"),
+        bytes: Family<FileSourceLabel, Counter> = (
+            "file_served_bytes",
+            "Bytes of files sent to clients, by source of the first byte"
+        ),
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,23 +38,11 @@ struct FileSourceLabel {
 
 impl FileMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
+        let new = Self::registered(metrics);
         // A family without a series is left out of the exposition.
         new.answers
             .get_or_create_owned(&FileOutcomeLabel { outcome: "shared" });
         new.bytes(ServedFrom::Store);
-        metrics.register(|registry| {
-            registry.register(
-                "file_requests",
-                "Requests for files, by outcome",
-                new.answers.clone(),
-            );
-            registry.register(
-                "file_served_bytes",
-                "Bytes of files sent to clients, by source of the first byte",
-                new.bytes.clone(),
-            );
-        });
         new
     }
 

@@ -103,14 +103,7 @@ impl ImportRisks {
 
 impl RiskReporter {
     pub(crate) fn new(health: &ProcessHealth, metrics: &MetricsRegistry) -> Self {
-        let series = Family::<RiskLabels, Gauge>::default();
-        metrics.register(|registry| {
-            registry.register(
-                "import_at_risk",
-                "1 for each of up to 100 imported images whose risk is `lost`, `one_copy` or `not_handed_over`",
-                series.clone(),
-            );
-        });
+        let series: Family<RiskLabels, Gauge> = metrics.add("import_at_risk", "1 for each of up to 100 imported images whose risk is `lost`, `one_copy` or `not_handed_over`");
         let health = health.part(HEALTH_PART);
         health.ready();
         Self {

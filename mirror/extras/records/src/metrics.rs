@@ -26,63 +26,41 @@ struct ByteSourceLabel {
     source: &'static str,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct PullMetrics {
-    pulls: Family<PullLabels, Counter>,
-    waited: Family<WaitCauseLabel, Counter<f64, AtomicU64>>,
-    pulled: Family<ByteSourceLabel, Counter>,
-    received: Family<ByteSourceLabel, Counter>,
-    savings_served: Counter,
-    savings_upstream: Counter,
-    savings_preheated: Counter,
-    savings_preheat_upstream: Counter,
+darner_service::metrics! {
+    #[derive(Debug)]
+    pub(crate) struct PullMetrics {
+        pulls: Family<PullLabels, Counter> = ("pulls", "Pulls and preheats of images and models, by outcome"),
+        waited: Family<WaitCauseLabel, Counter<f64, AtomicU64>> = (
+            "pull_wait_seconds",
+            "Duration of clients' pulls, by what they waited for"
+        ),
+        pulled: Family<ByteSourceLabel, Counter> = ("pulled_bytes", "Bytes of layers in clients' pulls, by source and its zone"),
+        received: Family<ByteSourceLabel, Counter> = (
+            "received_bytes",
+            "Bytes of layers and files that reached the node, by source and its zone"
+        ),
+        savings_served: Counter = (
+            "savings_served_bytes",
+            "Bytes of layers and files sent to clients, as `darner savings` counts them"
+        ),
+        savings_upstream: Counter = (
+            "savings_upstream_bytes",
+            "Bytes of layers and files read upstream, as `darner savings` counts them"
+        ),
+        savings_preheated: Counter = (
+            "savings_preheated_bytes",
+            "Bytes of layers and files that preheats and pins brought to the node"
+        ),
+        savings_preheat_upstream: Counter = (
+            "savings_preheat_upstream_bytes",
+            "The part of `darner_savings_upstream_bytes_total` that was read for preheats and pins"
+        ),
+    }
 }
 
 impl PullMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "pulls",
-                "Pulls and preheats of images and models, by outcome",
-                new.pulls.clone(),
-            );
-            registry.register(
-                "pull_wait_seconds",
-                "Duration of clients' pulls, by what they waited for",
-                new.waited.clone(),
-            );
-            registry.register(
-                "pulled_bytes",
-                "Bytes of layers in clients' pulls, by source and its zone",
-                new.pulled.clone(),
-            );
-            registry.register(
-                "received_bytes",
-                "Bytes of layers and files that reached the node, by source and its zone",
-                new.received.clone(),
-            );
-            registry.register(
-                "savings_served_bytes",
-                "Bytes of layers and files sent to clients, as `darner savings` counts them",
-                new.savings_served.clone(),
-            );
-            registry.register(
-                "savings_upstream_bytes",
-                "Bytes of layers and files read upstream, as `darner savings` counts them",
-                new.savings_upstream.clone(),
-            );
-            registry.register(
-                "savings_preheated_bytes",
-                "Bytes of layers and files that preheats and pins brought to the node",
-                new.savings_preheated.clone(),
-            );
-            registry.register(
-                "savings_preheat_upstream_bytes",
-                "The part of `darner_savings_upstream_bytes_total` that was read for preheats and pins",
-                new.savings_preheat_upstream.clone(),
-            );
-        });
+        let new = Self::registered(metrics);
         // A query for one source has a result before the first pull.
         for source in ByteSource::ALL {
             new.pulled(*source, 0);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use darner_proto::pulls::{FastUnpack, PullId, bounded_text};
 use darner_service::fast_unpack::{LayerCounts, UnpackObstacle};
-use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -33,30 +32,18 @@ struct ObstacleLabel {
     reason: &'static str,
 }
 
-#[derive(Debug, Default)]
-pub(crate) struct UnpackMetrics {
-    unpacked: Counter,
-    left: Family<ObstacleLabel, Counter>,
+darner_service::metrics! {
+    #[derive(Debug)]
+    pub(crate) struct UnpackMetrics {
+        unpacked: Counter = ("fast_unpack_layers", "Layers that fast unpacking has unpacked"),
+        left: Family<ObstacleLabel, Counter> = (
+            "fast_unpack_left_layers",
+            "Layers that fast unpacking has left to containerd, by reason"
+        ),
+    }
 }
 
 impl UnpackMetrics {
-    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "fast_unpack_layers",
-                "Layers that fast unpacking has unpacked",
-                new.unpacked.clone(),
-            );
-            registry.register(
-                "fast_unpack_left_layers",
-                "Layers that fast unpacking has left to containerd, by reason",
-                new.left.clone(),
-            );
-        });
-        new
-    }
-
     fn leave(&self, layers: u64, obstacle: UnpackObstacle) {
         if layers > 0 {
             let reason = obstacle.as_str();

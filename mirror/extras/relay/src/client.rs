@@ -85,19 +85,14 @@ impl RelayClient {
         metrics: &MetricsRegistry,
         shutdown: &ProcessShutdown,
     ) -> Self {
-        let (received, failures) = (Counter::default(), Counter::default());
-        metrics.register(|registry| {
-            registry.register(
-                "relay_received_bytes",
-                "Bytes of layers and patches received from the relay",
-                received.clone(),
-            );
-            registry.register(
-                "relay_failures",
-                "Requests to the relay for layers that failed or were refused",
-                failures.clone(),
-            );
-        });
+        let received: Counter = metrics.add(
+            "relay_received_bytes",
+            "Bytes of layers and patches received from the relay",
+        );
+        let failures: Counter = metrics.add(
+            "relay_failures",
+            "Requests to the relay for layers that failed or were refused",
+        );
         let client = Self(Arc::new(RelayClientInner {
             connections: RelayConnections::new(address, keys),
             is_bypassed: watch::Sender::new(false),

@@ -34,12 +34,23 @@ struct SiteLabels {
     site: String,
 }
 
-#[derive(Debug, Default)]
-struct SiteMetrics {
-    last_contact: Family<SiteLabels, Gauge>,
-    sent_bytes: Family<SiteLabels, Counter>,
-    layer_bytes: Family<SiteLabels, Counter>,
-    refusals: Family<SiteLabels, Counter>,
+darner_service::metrics! {
+    #[derive(Debug)]
+    struct SiteMetrics {
+        last_contact: Family<SiteLabels, Gauge> = (
+            "site_last_contact_timestamp_seconds",
+            "Unix time of a site's last contact with this relay; 0 if it has a key and has not called"
+        ),
+        sent_bytes: Family<SiteLabels, Counter> = (
+            "site_sent_bytes",
+            "Bytes of patches and whole layers that this relay sent to a site"
+        ),
+        layer_bytes: Family<SiteLabels, Counter> = (
+            "site_layer_bytes",
+            "Bytes of layers that a site got from this relay; less the sent bytes, what patches saved"
+        ),
+        refusals: Family<SiteLabels, Counter> = ("site_refusals", "Requests of a site that this relay refused"),
+    }
 }
 
 impl SiteLedger {
@@ -55,7 +66,7 @@ impl SiteLedger {
             heard: Arc::default(),
         };
         directory.pulls().take_sites_from(ledger.clone());
-        let (series, scraped) = (SiteMetrics::new(metrics), ledger.clone());
+        let (series, scraped) = (SiteMetrics::registered(metrics), ledger.clone());
         metrics.before_each_scrape(move || series.set(&scraped.sites()));
         ledger
     }
@@ -116,33 +127,6 @@ fn add(sites: &mut SiteTable, site: &HostId, more: &SiteFigures) {
 }
 
 impl SiteMetrics {
-    fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self::default();
-        metrics.register(|registry| {
-            registry.register(
-                "site_last_contact_timestamp_seconds",
-                "Unix time of a site's last contact with this relay; 0 if it has a key and has not called",
-                new.last_contact.clone(),
-            );
-            registry.register(
-                "site_sent_bytes",
-                "Bytes of patches and whole layers that this relay sent to a site",
-                new.sent_bytes.clone(),
-            );
-            registry.register(
-                "site_layer_bytes",
-                "Bytes of layers that a site got from this relay; less the sent bytes, what patches saved",
-                new.layer_bytes.clone(),
-            );
-            registry.register(
-                "site_refusals",
-                "Requests of a site that this relay refused",
-                new.refusals.clone(),
-            );
-        });
-        new
-    }
-
     fn set(&self, sites: &SiteTable) {
         self.last_contact.clear();
         self.sent_bytes.clear();
@@ -200,7 +184,7 @@ mod tests {
     #[test]
     fn each_scrape_has_the_present_figures() {
         let metrics = MetricsRegistry::default();
-        let series = SiteMetrics::new(&metrics);
+        let series = SiteMetrics::registered(&metrics);
         for silent in [2, 3] {
             series.set(&SiteTable::from([
                 (shop(1), patch()),

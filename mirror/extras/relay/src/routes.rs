@@ -36,19 +36,14 @@ pub struct SitesFront {
 
 impl SitesFront {
     pub fn new(relay: RelayService, keys: RelayKeys, metrics: &MetricsRegistry) -> Self {
-        let (blob_bytes, patch_bytes) = (Counter::default(), Counter::default());
-        metrics.register(|registry| {
-            registry.register(
-                "relay_sent_blob_bytes",
-                "Bytes of layers that this relay sent to sites as they are",
-                blob_bytes.clone(),
-            );
-            registry.register(
-                "relay_sent_patch_bytes",
-                "Bytes of patches that this relay sent to sites",
-                patch_bytes.clone(),
-            );
-        });
+        let blob_bytes: Counter = metrics.add(
+            "relay_sent_blob_bytes",
+            "Bytes of layers that this relay sent to sites as they are",
+        );
+        let patch_bytes: Counter = metrics.add(
+            "relay_sent_patch_bytes",
+            "Bytes of patches that this relay sent to sites",
+        );
         Self {
             relay,
             keys,

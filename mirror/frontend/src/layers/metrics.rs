@@ -105,16 +105,28 @@ struct RequestFailureLabel {
     kind: &'static str,
 }
 
-/// Clones share the counters.
-#[derive(Debug, Clone)]
-pub struct RequestMetrics {
-    served_bytes: Family<SourceLabel, Counter>,
-    served_requests: Family<RequestLabels, Counter>,
-    errors: Family<RequestFailureLabel, Counter>,
-    first_byte: Family<SourceLabel, Histogram>,
-    /// The sums of `served_requests` and `errors`: a family's series cannot be listed.
-    all_requests: Counter,
-    all_errors: Counter,
+darner_service::metrics! {
+    /// Clones share the counters.
+    #[derive(Debug, Clone)]
+    pub struct RequestMetrics {
+        served_bytes: Family<SourceLabel, Counter> = (
+            "served_bytes",
+            "Bytes of content sent to clients, by source of the first byte of each response"
+        ),
+        served_requests: Family<RequestLabels, Counter> = (
+            "served_requests",
+            "Requests of clients, by what they asked for, status class and source of the content"
+        ),
+        errors: Family<RequestFailureLabel, Counter> = ("request_errors", "Failed requests of clients, by kind of failure"),
+        first_byte: Family<SourceLabel, Histogram> = (
+            "first_byte_seconds",
+            "Time from a client's request to its first byte of content, by source of that byte",
+            Family::new_with_constructor(|| Histogram::new(FIRST_BYTE_BUCKETS))
+        ),
+        /// The sums of `served_requests` and `errors`: a family's series cannot be listed.
+        all_requests: Counter,
+        all_errors: Counter,
+    }
 }
 
 pub(super) async fn count(
@@ -153,36 +165,7 @@ pub(super) async fn count(
 
 impl RequestMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let new = Self {
-            served_bytes: Family::default(),
-            served_requests: Family::default(),
-            errors: Family::default(),
-            all_requests: Counter::default(),
-            all_errors: Counter::default(),
-            first_byte: Family::new_with_constructor(|| Histogram::new(FIRST_BYTE_BUCKETS)),
-        };
-        metrics.register(|registry| {
-            registry.register(
-                "served_bytes",
-                "Bytes of content sent to clients, by source of the first byte of each response",
-                new.served_bytes.clone(),
-            );
-            registry.register(
-                "served_requests",
-                "Requests of clients, by what they asked for, status class and source of the content",
-                new.served_requests.clone(),
-            );
-            registry.register(
-                "request_errors",
-                "Failed requests of clients, by kind of failure",
-                new.errors.clone(),
-            );
-            registry.register(
-                "first_byte_seconds",
-                "Time from a client's request to its first byte of content, by source of that byte",
-                new.first_byte.clone(),
-            );
-        });
+        let new = Self::registered(metrics);
         metrics.add_figures(&new, Self::read);
         new
     }

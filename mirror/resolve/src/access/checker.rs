@@ -137,14 +137,7 @@ impl AccessChecker {
         metrics: &MetricsRegistry,
         shutdown: &ProcessShutdown,
     ) -> Self {
-        let shared_layers = Family::default();
-        metrics.register(|registry| {
-            registry.register(
-                "private_shared_parts",
-                "Requests in an outage for layers that are held for another private repository, by whether the client has a grant for that one",
-                shared_layers.clone(),
-            );
-        });
+        let shared_layers: Family<AnswerLabel, Counter> = metrics.add("private_shared_parts", "Requests in an outage for layers that are held for another private repository, by whether the client has a grant for that one");
         Self {
             access,
             upstreams,
