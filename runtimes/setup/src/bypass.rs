@@ -1,7 +1,6 @@
 //! Finds out why a runtime that should pull through the mirror does not, and restores files that were removed.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use darner_service::kubernetes::NodeStatus;
@@ -11,6 +10,7 @@ use crate::error::SetupError;
 use crate::file_kind::FileKind;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::journal::{JournalDirectory, SetupJournal};
+use crate::node_bypass::NodeBypass;
 use crate::node_copy;
 use crate::plan::{CA_FILE, HostView};
 use crate::platform::{Platform, step_for_others};
@@ -26,35 +26,6 @@ const FILES: [&str; 5] = [
     "/etc/rancher/k3s/registries.yaml",
     "/etc/rancher/rke2/registries.yaml",
 ];
-
-/// Why a node's runtime does not use the mirror, by its settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeBypass {
-    pub found: String,
-    pub advice: String,
-    /// Only some registries are concerned, so requests of the runtime do not refute it.
-    pub is_partial: bool,
-}
-
-impl NodeBypass {
-    pub(crate) fn mended_by(found: String, command: &str) -> Self {
-        Self {
-            found,
-            advice: format!("Run {command} on the node"),
-            is_partial: false,
-        }
-    }
-}
-
-impl fmt::Display for NodeBypass {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { found, advice, .. } = self;
-        write!(
-            f,
-            "images are not pulled through the mirror: {found}. {advice}"
-        )
-    }
-}
 
 /// What the node's `/etc/containerd` says against its use of the mirror at `mirror` (`host:port`). An unknown runtime is
 /// assumed to be containerd.

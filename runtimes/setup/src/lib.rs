@@ -9,6 +9,7 @@
 //! ```text
 //! session   one run on a host: recover, plan, apply, probe, then commit or roll back
 //!  |--> runtimes   finds runtimes and decides which files each needs
+//!  |     |--> host_list        the hosts in a hosts.toml, for containerd, Docker and k3s
 //!  |     '--> mirror_entries   the addresses under which they list the mirror
 //!  |--> service    lets the mirror's service read the runtime's layers; fast_unpack adds a service beside it
 //!  |--> plan       compares these files with the host: which have to change
@@ -25,7 +26,10 @@
 //! checks    what `darner doctor` finds in the same files
 //! bypass    what a running mirror finds in them
 //! platform  the step that a node of a Kubernetes platform needs
+//! pull_settings   what fast unpacking must know of containerd and Docker
 //! ```
+//!
+//! The module of one runtime uses the shared modules, and never that of another.
 
 mod apply;
 mod authority;
@@ -39,11 +43,13 @@ mod error;
 mod fast_unpack;
 mod file_kind;
 mod host;
+mod host_list;
 mod hosts_file;
 mod images;
 mod journal;
 mod mirror_entries;
 mod node;
+mod node_bypass;
 mod node_copy;
 mod node_files;
 mod options;
@@ -51,6 +57,7 @@ mod owned_tree;
 mod plan;
 mod platform;
 mod probe;
+mod pull_settings;
 mod reload;
 mod report;
 mod runtimes;
@@ -62,7 +69,7 @@ mod tests;
 mod trust_store;
 mod turned_off;
 
-pub use bypass::{NodeBypass, why_host_bypasses, why_node_bypasses};
+pub use bypass::{why_host_bypasses, why_node_bypasses};
 pub use checks::{
     Finding, Level, RuntimeTls, check_host, check_node, check_parallel_unpacking,
     suggest_fast_unpack,
@@ -70,12 +77,13 @@ pub use checks::{
 pub use error::{NodeError, SetupError};
 pub use host::HostRoot;
 pub use node::{NodeCommand, mirror_url};
+pub use node_bypass::NodeBypass;
 pub use node_files::SidecarMounts;
 pub use options::{Adoption, MirrorUpstream, SetupOptions};
 pub use platform::advice_for_node;
 pub use probe::{ProbeFailure, ProbeReport};
+pub use pull_settings::{ContainerdPullSettings, RunningContainerd};
 pub use report::SetupReport;
 pub use runtimes::containerd::authorities::ContainerdAuthorities;
-pub use runtimes::containerd::pull_settings::{ContainerdPullSettings, RunningContainerd};
 pub use runtimes::{FoundRuntime, RuntimeChoice, RuntimeFamily};
 pub use session::SetupRun;

@@ -8,10 +8,10 @@ use std::path::Path;
 
 use crate::certs_dir::CertsDirArgs;
 use crate::host::HostRoot;
+use crate::host_list::HostList;
 use crate::owned_tree::{OwnedTree, TreeEntry};
 use crate::runtimes::containerd::authorities::{authority_files, valid_certificates};
 use crate::runtimes::containerd::host_directories::HostsRoot;
-use crate::runtimes::containerd::host_list::HostList;
 use crate::runtimes::containerd::{CONFIG, config_files, config_path, redacted_config};
 
 /// The file of the copy that says why the pod cannot write `hosts.toml`.

@@ -11,9 +11,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::apply::{ApplyError, HostEditor};
 use crate::fast_unpack;
 use crate::host::HostRoot;
+use crate::host_list::HOSTS_FILE;
 use crate::plan::CA_FILE;
 use crate::report::SetupReport;
-use crate::runtimes::{containerd, containers, docker};
+use crate::runtimes::{containers, docker};
 use crate::service;
 
 /// Daemons read their configuration within milliseconds of a reload.
@@ -52,7 +53,7 @@ impl ReloadMethod {
             )
         } else if path.ends_with(service::DROP_IN) {
             Self::Restart("systemctl daemon-reload && systemctl try-restart 'darner@*'")
-        } else if path.ends_with(containerd::HOSTS_FILE) {
+        } else if path.ends_with(HOSTS_FILE) {
             Self::NotNeeded
         } else {
             Self::Restart("systemctl restart containerd")

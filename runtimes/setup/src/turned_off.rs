@@ -9,11 +9,11 @@ use std::path::Path;
 use crate::edit::yaml;
 use crate::fast_unpack;
 use crate::host::FileState;
+use crate::host_list::DEFAULT_DIRECTORY;
 use crate::journal::SetupJournal;
 use crate::options::SetupOptions;
 use crate::plan::{FilePlan, PlannedChange};
 use crate::runtimes::containerd::DISCARD;
-use crate::runtimes::containerd::host_list::DEFAULT_DIRECTORY;
 use crate::service::DROP_IN;
 
 /// A warning for each such option.

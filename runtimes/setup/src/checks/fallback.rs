@@ -7,9 +7,10 @@ use toml::{Table, Value};
 
 use super::Finding;
 use super::runtimes::address;
+use crate::host_list::HOSTS_FILE;
 use crate::mirror_entries::plain_address;
 use crate::plan::HostView;
-use crate::runtimes::containerd::{self, HOSTS_FILE};
+use crate::runtimes::containerd;
 use crate::runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
 
 /// Checks an installed runtime.

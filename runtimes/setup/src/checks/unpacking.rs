@@ -2,7 +2,7 @@
 
 use super::Finding;
 use crate::host::{HostRoot, ProgramVersion};
-use crate::runtimes::containerd::pull_settings::{allows_fast_unpack, unpacks_in_parallel};
+use crate::pull_settings::{allows_fast_unpack, unpacks_in_parallel};
 
 const CHECK: &str = "unpacking";
 

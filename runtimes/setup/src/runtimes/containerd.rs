@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 
-use crate::bypass::NodeBypass;
 use crate::edit::{EditError, hosts, line_endings};
 use crate::host::{HostRoot, ProgramVersion};
+use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
 use crate::mirror_entries::DIGESTS;
+use crate::node_bypass::NodeBypass;
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use host_directories::{HostsRoot, RegistryDirectory};
 use host_files::{HostFilePlan, HostFilePlanner, foreign};
-use host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
 pub(crate) use settings::{CONFIG, DISCARD, redacted_config};
 use settings::{ContainerdKey, ContainerdSettings, refused};
 
@@ -26,14 +26,11 @@ pub(crate) mod authorities;
 mod dump;
 pub(crate) mod host_directories;
 pub(crate) mod host_files;
-pub(crate) mod host_list;
-pub(crate) mod pull_settings;
-mod settings;
+pub(crate) mod settings;
 
 /// The runtime's name in the journal and in JSON output.
 pub(super) const NAME: &str = "containerd";
 /// The hosts.toml's name in the directory of a registry.
-pub(crate) const HOSTS_FILE: &str = "hosts.toml";
 /// The customary directory of hosts.toml files.
 const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.

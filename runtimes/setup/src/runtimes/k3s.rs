@@ -11,10 +11,10 @@ use darner_service::config::KNOWN;
 
 use crate::edit::{EditError, yaml};
 use crate::host::{HostRoot, ProgramVersion};
+use crate::host_list::default_url;
 use crate::mirror_entries::{DIGESTS, FIRST, REDIRECT, is_entry_of};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
-use crate::runtimes::containerd::host_list::default_url;
 
 pub(crate) const DIRECTORIES: [&str; 2] = ["/etc/rancher/k3s", "/etc/rancher/rke2"];
 pub(crate) const FILE: &str = "registries.yaml";

@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::host_directories::{HostsRoot, RegistryDirectory, in_effect};
-use super::host_list::{DEFAULT_DIRECTORY, HostList, own_host, url_of};
 use super::{CONFIG, config_path};
 use crate::host::HostRoot;
+use crate::host_list::{DEFAULT_DIRECTORY, HostList, own_host, url_of};
 use crate::trust_store::certificates_in;
 
 /// Where a mirror in a pod finds the list of `darner setup hosts-file --authorities`, which can read more of the node.

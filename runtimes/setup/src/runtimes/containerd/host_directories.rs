@@ -5,9 +5,8 @@
 
 use std::path::PathBuf;
 
-use super::HOSTS_FILE;
-use super::host_list::{DEFAULT_DIRECTORY, HostList};
 use crate::host::HostRoot;
+use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList};
 
 /// One directory of `config_path`.
 #[derive(Debug, Clone)]

@@ -17,11 +17,10 @@ use std::path::Path;
 use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 
-use super::HOSTS_FILE;
 use super::host_directories::{HostsRoot, RegistryDirectory, in_effect};
-use super::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
 use crate::edit::hosts::{self, AddedTables, HostFields};
 use crate::file_kind::FileKind;
+use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
 use crate::mirror_entries::DIGESTS;
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, HostView, TargetFile};

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use darner_proto::name::RegistryName;
 use toml::{Table, Value};
 
-use super::host_list::host_of;
 use crate::edit::{EditError, toml as edit};
 use crate::host::{HostRoot, ProgramVersion};
+use crate::host_list::host_of;
 use crate::plan::PlanError;
 
 pub(crate) const CONFIG: &str = "/etc/containerd/config.toml";
@@ -27,14 +27,14 @@ const IMAGES: &str = "io.containerd.cri.v1.images";
 const TRANSFER: &str = "io.containerd.transfer.v1.local";
 /// Has the socket's path in files of version 4.
 const GRPC: &str = "io.containerd.server.v1.grpc";
-pub(super) const DOWNLOAD_SLOTS: &str = "max_concurrent_downloads";
-pub(super) const DEFAULT_DOWNLOAD_SLOTS: usize = 3;
+pub(crate) const DOWNLOAD_SLOTS: &str = "max_concurrent_downloads";
+pub(crate) const DEFAULT_DOWNLOAD_SLOTS: usize = 3;
 const OF_BARE: &edit::Path = &["plugins", BARE, "registry"];
 const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
 const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
 /// Makes containerd remove a layer from its content store once it is unpacked.
 /// The settings of the erofs snapshotter and differ that change a layer's file, or its place.
-pub(super) const EROFS_KEYS: [&str; 6] = [
+pub(crate) const EROFS_KEYS: [&str; 6] = [
     "default_size",
     "dmverity_mode",
     "enable_dmverity",
@@ -122,7 +122,7 @@ struct ConfigFile {
 
 /// All configuration files in the order in which containerd reads them.
 #[derive(Debug, Clone)]
-pub(super) struct ContainerdSettings {
+pub(crate) struct ContainerdSettings {
     files: Vec<ConfigFile>,
     /// One for each release that may read the files.
     rules: Vec<MergeRules>,
@@ -259,7 +259,7 @@ fn merge(into: &mut Table, from: Table) {
 
 impl ContainerdSettings {
     /// `read` returns the text of a file, or `None` if it does not exist.
-    pub(super) fn read(
+    pub(crate) fn read(
         host: &HostRoot,
         version: Option<&ProgramVersion>,
         read: impl Fn(&Path) -> Result<Option<String>, PlanError>,
@@ -268,7 +268,7 @@ impl ContainerdSettings {
     }
 
     /// Like [`Self::read`], with the main file at `config`.
-    pub(super) fn read_from(
+    pub(crate) fn read_from(
         config: &Path,
         host: &HostRoot,
         version: Option<&ProgramVersion>,
@@ -300,12 +300,12 @@ impl ContainerdSettings {
         Ok(Self { files, rules })
     }
 
-    pub(super) fn tables(&self) -> impl Iterator<Item = &Table> {
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &Table> {
         self.files.iter().map(|file| &file.table)
     }
 
     /// Whether the CRI plugin, which pulls images for Kubernetes and `crictl`, is disabled.
-    pub(super) fn is_cri_disabled(&self) -> bool {
+    pub(crate) fn is_cri_disabled(&self) -> bool {
         let mut disabled = self
             .files
             .iter()
@@ -416,7 +416,7 @@ impl ContainerdSettings {
     }
 
     /// The directory with containerd's data, if it is configured.
-    pub(super) fn root(&self) -> Option<&str> {
+    pub(crate) fn root(&self) -> Option<&str> {
         let roots = self
             .tables()
             .filter_map(|table| table.get("root")?.as_str());
@@ -424,7 +424,7 @@ impl ContainerdSettings {
     }
 
     /// The path of containerd's socket, if it is configured.
-    pub(super) fn socket(&self) -> Option<&str> {
+    pub(crate) fn socket(&self) -> Option<&str> {
         let paths = self.tables().flat_map(|table| {
             let plugin = table.get("plugins").and_then(|it| it.get(GRPC));
             [table.get("grpc"), plugin]
@@ -435,7 +435,7 @@ impl ContainerdSettings {
     }
 
     /// `max_concurrent_downloads` for the CRI's pulls in containerd 2.1 and later; `usize::MAX` if there is no limit.
-    pub(super) fn download_slots(&self) -> usize {
+    pub(crate) fn download_slots(&self) -> usize {
         let slots_in = |section: &Table| {
             let slots = section.get(DOWNLOAD_SLOTS)?.as_integer()?;
             Some(

@@ -13,12 +13,9 @@ use crate::edit::hosts::{self, AddedTables, HostFields};
 use crate::edit::json;
 use crate::file_kind::FileKind;
 use crate::host::HostRoot;
+use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle, host_of, own_host};
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, PlanError, TargetFile};
-use crate::runtimes::containerd::HOSTS_FILE;
-use crate::runtimes::containerd::host_list::{
-    DEFAULT_DIRECTORY, HostList, Obstacle, host_of, own_host,
-};
 
 /// Certificates and hosts.toml files by registry.
 pub(super) const DIRECTORY: &str = "/etc/docker/certs.d";

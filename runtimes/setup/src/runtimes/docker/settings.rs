@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::{DAEMON, FILE};
 use crate::edit::{EditError, json};
 use crate::host::HostRoot;
-use crate::runtimes::containerd::host_list::host_of;
+use crate::host_list::host_of;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct DockerSettings {

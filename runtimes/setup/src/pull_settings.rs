@@ -8,10 +8,12 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::CONFIG;
-use super::settings::{ContainerdSettings, DEFAULT_DOWNLOAD_SLOTS, DOWNLOAD_SLOTS, EROFS_KEYS};
 use crate::certs_dir::node_config;
 use crate::host::{HostRoot, ProgramVersion};
+use crate::runtimes::containerd::CONFIG;
+use crate::runtimes::containerd::settings::{
+    ContainerdSettings, DEFAULT_DOWNLOAD_SLOTS, DOWNLOAD_SLOTS, EROFS_KEYS,
+};
 use crate::runtimes::docker;
 
 const DEFAULT_ROOT: &str = "/var/lib/containerd";

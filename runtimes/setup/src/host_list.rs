@@ -14,6 +14,7 @@ use crate::edit::hosts::{self, AddedTables, DIAL_TIMEOUT, HostFields};
 use crate::mirror_entries::{FIRST, REDIRECT};
 use crate::options::MirrorUpstream;
 
+pub(crate) const HOSTS_FILE: &str = "hosts.toml";
 /// The directory for all registries without a directory of their own.
 pub(crate) const DEFAULT_DIRECTORY: &str = "_default";
 const CAPABILITIES: [&str; 4] = ["pull", "resolve", "push", "referrers"];
