@@ -1,5 +1,5 @@
 //! With the erofs snapshotter, two containerds pull the same random images, one of them with fast unpacking. Both must fail, or
-//! have layers that pass `fsck.erofs` and that the kernel shows alike.
+//! have layers that `fsck.erofs` judges alike and that the kernel shows alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -58,7 +58,11 @@ async fn pull_and_describe(
     for (number, (_, file)) in (1..).zip(new) {
         let mut check = host.command("fsck.erofs")?;
         check.arg("--extract").arg(&file);
-        process::run(check).await?;
+        // mkfs.erofs turns a whiteout without a name into a damaged directory. Darner leaves that layer to it.
+        if process::run(check).await.is_err() {
+            lines.insert(format!("layer {number} is damaged"));
+            continue;
+        }
         let mut mount = Command::new("mount");
         mount
             .args(["-t", "erofs", "-o", "ro,loop"])
@@ -66,7 +70,10 @@ async fn pull_and_describe(
             .arg(&view);
         process::run(mount).await?;
         let described = describe(&view, Path::new(&format!("layer {number}")), &mut lines);
-        process::run_quietly(Command::new("umount").arg(&view));
+        // A child that another thread is starting may still hold a descriptor of the view.
+        let mut umount = Command::new("umount");
+        umount.arg("--lazy").arg(&view);
+        process::run(umount).await?;
         described?;
     }
     Ok(Some(lines))
@@ -106,6 +113,11 @@ fn random_images_become_the_erofs_files_that_containerd_makes() {
                 );
                 if let Some((ours, theirs)) = ours.zip(theirs) {
                     check_equal(&ours, &theirs).with_context(|| format!("seed {seed}"))?;
+                    let is_whole = |number| !ours.contains(&format!("layer {number} is damaged"));
+                    ensure!(
+                        (1..=record.layers).all(is_whole),
+                        "seed {seed}: Darner has written a damaged layer"
+                    );
                     unpacked += record.layers;
                 }
             }
