@@ -14,6 +14,7 @@
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
 //! 6. One node can withhold a tag, and in a cluster without seeds also a digest.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
+//! 8. A private tag that a runtime may have pulled past its mirror is not covered until a mirror resolves it again.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.
 
@@ -72,6 +73,8 @@ pub(super) struct ClusterModel {
     pub(super) held: BTreeSet<(Member, DrawnImage)>,
     /// The private images that a node with `open_in_outage` has pulled.
     listed: BTreeSet<DrawnImage>,
+    /// The private tags of limit 8.
+    bypassed: BTreeSet<DrawnName>,
     /// When the registry last resolved an image for [`Login::Member`] on a node.
     granted: BTreeMap<(DrawnNode, DrawnImage), Duration>,
 }
@@ -103,6 +106,7 @@ impl ClusterModel {
             pulled: BTreeMap::new(),
             held: BTreeSet::new(),
             listed: BTreeSet::new(),
+            bypassed: BTreeSet::new(),
             granted: BTreeMap::new(),
         }
     }
@@ -237,6 +241,8 @@ impl ClusterModel {
         is_held
             && (is_vouched || !is_tag)
             && !is_contested
+            // Limit 8.
+            && !self.bypassed.contains(&pull.name)
             && !has_expired
             && !self.responds(repository)
             && self.is_open(pull, image, failure)
@@ -355,6 +361,13 @@ impl ClusterModel {
         // The mirror may have got the registry's response even if the runtime has not.
         let has_resolved = outcome.resolved == Some(image);
         self.record_image(pull.name, image, has_resolved.then_some(node));
+        if pull.name == image.by_tag() && image.repository().access == Access::Listed {
+            if !self.has_route(node) || !outcome.is_held {
+                self.bypassed.insert(pull.name);
+            } else if self.is_calm() && self.lists(node, image.repository()) {
+                self.bypassed.remove(&pull.name);
+            }
+        }
         if self.lists(node, image.repository()) {
             self.listed.insert(image);
         }
