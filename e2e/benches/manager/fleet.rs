@@ -75,6 +75,10 @@ impl Fleet {
         Ok(took)
     }
 
+    pub(crate) fn mirrors(&self) -> usize {
+        self.nodes.len()
+    }
+
     /// Has every node report these images.
     pub(crate) fn hold(&self, snapshot: &HoldingsSnapshot) {
         for node in &self.nodes {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use darner_e2e::commands::operator::{run_darner, set_up};
+use darner_e2e::commands::operator::{run_darner, run_json, set_up};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
 use darner_proto::digest::Digest;
@@ -27,9 +27,7 @@ const TAGS_PER_REPOSITORY: usize = 20;
 const BLOBS: usize = 6;
 /// The kernel counts CPU time in hundredths of a second.
 const REPEATS: u32 = 10;
-/// The manager counts as done once it uses less of a core than this. Keep-alives take a few hundredths.
-const IDLE_SHARE: f64 = 0.08;
-const IDLE_CHECK: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn measure(
     scene: &Scene,
@@ -38,18 +36,23 @@ pub(crate) async fn measure(
     count: usize,
 ) -> Result<()> {
     set_up(scene, manager)?;
+    print_figure(
+        "memory before the reports, MiB",
+        peak_memory(manager)? / f64::from(1 << 20),
+    );
     for (what, count) in [
         ("the first reports", count),
         ("one more image on every node", count + 1),
     ] {
         let before = processor_seconds(manager)?;
         fleet.hold(&snapshot(count)?);
-        loop {
-            let began = processor_seconds(manager)?;
-            sleep(IDLE_CHECK).await;
-            if processor_seconds(manager)? - began < IDLE_SHARE * IDLE_CHECK.as_secs_f64() {
-                break;
-            }
+        let holders = || {
+            let newest = ["images", &image_name(count - 1)];
+            let listed = tokio::task::block_in_place(|| run_json(scene, &newest)).ok()?;
+            listed[0]["complete_nodes"].as_u64()
+        };
+        while holders() < Some(fleet.mirrors() as u64) {
+            sleep(POLL_INTERVAL).await;
         }
         print_figure(
             &format!("{what}, CPU seconds"),

@@ -33,7 +33,7 @@ struct Shape {
     images: usize,
 }
 
-/// The project's targets for 5,000 nodes.
+/// The project's targets for 5,000 nodes. That for memory is with `images=300`.
 const TARGETS: [(&str, f64); 3] = [
     ("a change is with every node after, seconds", 2.0),
     // The nodes send 1,250 keep-alives a second, and each takes about 0.2 ms. With fewer, a dead node would be found later.

@@ -36,8 +36,11 @@ mod tests;
 /// Changes are reported after a random delay up to this: thousands of hosts may have pulled the same
 /// image at once.
 const SPREAD: Duration = Duration::from_secs(2);
-/// Pause between the parts of a report.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The shortest and the longest pause between the parts of a report.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(20));
+/// After a restart, the manager gets reports from thousands of hosts at once. If they kept it busy, it would miss their
+/// keep-alives, drop the hosts, and get all reports again. So a host pauses this many times as long as it has waited for a reply.
+const PAUSE_PER_WAIT: u32 = 4;
 /// Longest random delay after a failure and before a full report: a restarted manager gets one from
 /// every host.
 const FULL_REPORT_SPREAD: Duration = Duration::from_secs(5);
@@ -164,9 +167,10 @@ impl ReportedHoldings {
             };
             let sent_at = Instant::now();
             let reply = with_timeout(client.tell(message)).await?.into_inner();
-            reporter.answered(report, &reply.try_into()?, sent_at.elapsed());
+            let took = sent_at.elapsed();
+            reporter.answered(report, &reply.try_into()?, took);
             self.sent.send_replace(reporter.sequence);
-            sleep(PAUSE).await;
+            sleep((took * PAUSE_PER_WAIT).clamp(PAUSES.0, PAUSES.1)).await;
         }
         Ok(())
     }
