@@ -86,7 +86,9 @@ pub(super) fn speed(rate: Option<u64>) -> String {
 }
 
 pub(super) fn seconds(seconds: Option<u32>) -> String {
-    number(seconds.map(u64::from), |seconds| format!("{seconds}s"))
+    number(seconds.map(u64::from), |seconds| {
+        darner_service::values::show_duration(std::time::Duration::from_secs(seconds))
+    })
 }
 
 pub(super) fn percent(ratio: f64) -> String {

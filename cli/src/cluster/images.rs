@@ -179,7 +179,7 @@ enum ImagesSubcommand {
     ///
     /// Each node removes the manifest and the layers that no other image needs, at once or when it is up again. The
     /// digest of an index removes the images of all its platforms. An imported image is removed by its name, or by
-    /// NAME@DIGEST, and cannot be brought back.
+    /// NAME@DIGEST, and cannot be brought back. If a pin has the image, remove that pin first, or nodes load it again.
     Rm {
         #[command(flatten)]
         image: ImageDigestArg,

@@ -24,7 +24,7 @@ const FILTERS: &[Filter] = &[
     Filter::text("actor", "By", ""),
     Filter::text("action", "Action", "user.create"),
     Filter::text("object", "Object", ""),
-    Filter::text("since", "Since (UTC)", "2026-07-01T12:00"),
+    Filter::text("since", "Since (UTC)", "2h or 2026-07-01"),
     Filter::text("until", "Until (UTC)", ""),
 ];
 

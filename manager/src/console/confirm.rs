@@ -47,7 +47,7 @@ const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
     ConfirmedAction {
         path: "/images/{digest}/remove",
         title: "Remove the image {} from every node",
-        result: "Each node removes the image and the layers that no other image needs, at once or when it returns. The next pull reads the image from the registry again.",
+        result: "Each node removes the image and the layers that no other image needs, at once or when it returns. The next pull reads the image from the registry again. If a pin has the image, remove that pin first, or nodes load the image again at once.",
     },
     ConfirmedAction {
         path: "/pins/{name}/remove",

@@ -50,7 +50,10 @@ pub(super) async fn list(
                 title: "Nodes".to_owned(),
                 actions: html! { @if visit.may(operations::join::create) { (action("/new/join-token", "Add nodes")) } },
                 filters: listing.filters(FILTERS),
-                main: listing.draw(&table, &nodes, &empty),
+                main: html! {
+                    (listing.draw(&table, &nodes, &empty))
+                    p.note { "Each node counts its traffic since its start. " a href="/savings" { "Savings" } " has that of any period." }
+                },
                 forms: revoke_form(&visit),
             })
         })

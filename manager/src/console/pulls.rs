@@ -122,6 +122,7 @@ pub(super) fn pull_table(
             @if record.kind == PullKind::Preheat { span.note { " preheat" } }
             @if let Some(pod) = pod.filter(|it| !it.is_empty()) { p.reason { (text::breakable(&pod)) } }
             @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
+            @else if record.outcome == PullOutcome::Failed { p.reason { (record.detail) } }
         }
     };
     let table = ConsoleTable::<SizedPull>::new(caption)

@@ -26,6 +26,8 @@ pub(super) struct ListQuery<T> {
     of_all: T,
     at: String,
     parameters: Vec<(String, String)>,
+    /// What the form shows. It differs from `parameters` only after a wrong filter.
+    typed: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -91,6 +93,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
             query,
             of_all,
             at,
+            typed: parameters.clone(),
             parameters,
         })
     }
@@ -104,6 +107,7 @@ impl<T> ListQuery<T> {
     {
         Self {
             query: self.of_all.clone(),
+            parameters: Vec::new(),
             ..self
         }
     }
@@ -119,18 +123,18 @@ impl<T> ListQuery<T> {
         html! {
             form.filters method="get" action=(self.at) role="search" {
                 @for Filter { name, label, kind } in fields {
-                    @let parameters = self.parameters(name);
+                    @let typed = value_of(&self.typed, name);
                     // The page's frame has an element with the id `state`.
                     @let id = if *name == "state" { "state-filter" } else { *name };
                     div {
                         label for=(id) { (label) }
                         @match kind {
-                            FilterKind::Text(example) => { input id=(id) name=(name) maxlength="512" value=(parameters) placeholder=(example); }
+                            FilterKind::Text(example) => { input id=(id) name=(name) maxlength="512" value=(typed) placeholder=(example); }
                             FilterKind::OneOf(choices) => {
                                 select id=(id) name=(name) {
                                     option value="" { "any" }
                                     @for choice in *choices {
-                                        option value=(choice) selected[*choice == parameters] { (choice) }
+                                        option value=(choice) selected[*choice == typed] { (choice) }
                                     }
                                 }
                             }
@@ -139,7 +143,7 @@ impl<T> ListQuery<T> {
                 }
                 @if self.is_sorted() { input type="hidden" name=(ORDER) value=(self.parameters(ORDER)); }
                 button.quiet { "Filter" }
-                @if self.is_filtered() { a href=(self.at) { "Show all" } }
+                @if self.typed.iter().any(|(name, _)| is_filter(name)) { a href=(self.at) { "Show all" } }
             }
         }
     }
@@ -150,11 +154,13 @@ impl<T> ListQuery<T> {
     }
 
     fn parameters(&self, field: &str) -> &str {
-        let mut parameters = self.parameters.iter();
-        parameters
-            .find(|(name, _)| name == field)
-            .map_or("", |(_, value)| value)
+        value_of(&self.parameters, field)
     }
+}
+
+fn value_of<'a>(parameters: &'a [(String, String)], field: &str) -> &'a str {
+    let found = parameters.iter().find(|(name, _)| name == field);
+    found.map_or("", |(_, value)| value)
 }
 
 fn is_filter(name: &str) -> bool {

@@ -934,8 +934,8 @@ async fn a_new_join_token_comes_with_its_command() {
 async fn a_wrong_filter_comes_back_in_its_form() {
     let fixture = ApiFixture::with(&[]).await;
     let browser = Browser::of(&fixture, "admin").await;
-    for list in ["/pulls", "/audit"] {
-        let page = browser.get(&format!("{list}?since=+soon+")).await;
+    for list in ["/pulls?since", "/audit?since", "/nodes?label"] {
+        let page = browser.get(&format!("{list}=+soon+")).await;
         assert_eq!(page.status, 400, "{list}");
         assert!(
             page.text.contains("value=\"soon\"") && page.text.contains("role=\"alert\""),

@@ -61,12 +61,13 @@ impl SqlConditions {
         self
     }
 
-    /// Adds the condition that `column` names `actor` or one of that account's tokens
+    /// Adds the condition that `column` names `actor`, in any letter case, or one of that account's tokens
     /// ([`ApiCaller::actor`](crate::users::credentials::ApiCaller::actor)). The column must be
     /// collated by bytes.
     pub(crate) fn and_by(mut self, column: &'static str, actor: Option<&str>) -> Self {
         if let Some(actor) = actor {
-            let itself = self.bind(actor);
+            let (column, actor) = (format!("LOWER({column})"), actor.to_ascii_lowercase());
+            let itself = self.bind(&*actor);
             let first = self.bind(&*format!("{actor} (token "));
             // `!` follows the space in byte order.
             let end = self.bind(&*format!("{actor} (token!"));

@@ -420,7 +420,7 @@ impl Catalog {
                 .all(|wanted| own().any(|it| wanted.matches(it)));
         let held = filter.node.as_ref().is_none_or(|wanted| {
             let mut holders = image.holders.keys().filter_map(|id| self.nodes.get(id));
-            holders.any(|node| node.key.id == *wanted)
+            holders.any(|node| node.key.id.as_str().eq_ignore_ascii_case(wanted.as_str()))
         });
         digested && held
     }

@@ -1,7 +1,8 @@
 //! The audit log.
 
-use chrono::DateTime;
 use darner_api::page::List;
+use darner_api::pulls::query::parse_time;
+use darner_service::clock::now_ms;
 use serde::Deserialize;
 
 use super::Api;
@@ -30,7 +31,7 @@ pub(crate) struct AuditQuery {
     /// Only changes to this object.
     #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) object: Option<String>,
-    /// Only from this time on: RFC 3339 (UTC if there is no offset) or Unix time in ms.
+    /// Only from this time on: an age such as `2h`, a date or time in RFC 3339 (UTC if there is no offset), or Unix time in ms.
     pub(crate) since: Option<String>,
     /// Only before this time, in the same format.
     pub(crate) until: Option<String>,
@@ -71,20 +72,9 @@ impl AuditQuery {
 
 /// Parses a time to Unix time in ms.
 fn time(name: &str, given: Option<&str>) -> Result<Option<i64>, Problem> {
-    let Some(text) = given else {
-        return Ok(None);
-    };
-    if let Ok(ms) = text.parse() {
+    if let Some(ms) = given.and_then(|text| text.parse().ok()) {
         return Ok(Some(ms));
     }
-    // People leave out the offset and the seconds.
-    let written = ["", "Z", ":00Z"].map(|end| format!("{text}{end}"));
-    let at = written
-        .iter()
-        .find_map(|text| DateTime::parse_from_rfc3339(text).ok());
-    let at = at.ok_or_else(|| {
-        let why = "is neither a time such as 2026-07-01T12:00:00Z nor Unix time in ms";
-        Problem::bad_request(format!("{name}: {why}"))
-    })?;
-    Ok(Some(at.timestamp_millis()))
+    let ms = parse_time(name, given, now_ms()).map_err(Problem::bad_request)?;
+    Ok(ms.map(u64::cast_signed))
 }

@@ -182,7 +182,7 @@ pub(super) async fn list(
     let ring = outcome.and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
     let conditions = visible(visibility, now_ms)
         .and_term("(name LIKE ? ESCAPE '!' OR name LIKE ? ESCAPE '!')", names)
-        .and("node =", filter.node.as_ref().map(HostId::as_str))
+        .and_term("LOWER(node) = LOWER(?)", filter.node.as_ref().map(|it| [it.as_str()]))
         .and("ring =", ring.map(|ring| ring.0))
                 .and("outcome =", outcome.map(PullOutcome::as_str))
         .and_term("reported_ms > ?", if_asked(PullOutcome::Running))

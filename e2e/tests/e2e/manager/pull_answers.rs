@@ -85,8 +85,9 @@ mod timed {
             for (client, (node, cause)) in cluster.clients()?.iter().zip(causes) {
                 client.pull(image).await?;
                 let line = format!(
-                    "pulls {} --node {node} --outcome complete",
-                    image.repository
+                    "pulls {} --node {} --outcome complete",
+                    image.repository,
+                    node.to_uppercase()
                 );
                 let pulls = until(scene, &line, |it| it[0]["total_bytes"] == image.bytes()).await?;
                 let show = format!("pulls show {}", pulls[0]["id"].as_str().context("no id")?);

@@ -143,7 +143,10 @@ impl PullFilter {
         let (name, record) = (pull.name.to_lowercase(), &pull.record);
         let is_named = |parts: &[String; 2]| parts.iter().any(|part| name.contains(part));
         self.names.as_ref().is_none_or(is_named)
-            && self.node.as_ref().is_none_or(|id| id.as_str() == pull.node)
+            && self
+                .node
+                .as_ref()
+                .is_none_or(|id| id.as_str().eq_ignore_ascii_case(&pull.node))
             && self.outcome.is_none_or(|outcome| outcome == record.outcome)
             && !(self.omits_checks && is_check(record))
             && self.since_ms.is_none_or(|ms| record.started_ms >= ms)
@@ -216,7 +219,15 @@ fn spellings(name: &str) -> Result<[String; 2], String> {
 }
 
 /// Parses an age, a date or a time to Unix time in ms.
-fn parse_time(parameter: &str, given: Option<&str>, now_ms: u64) -> Result<Option<u64>, String> {
+/// An age, a date or a time, as Unix time in ms.
+///
+/// # Errors
+/// It is none of these.
+pub fn parse_time(
+    parameter: &str,
+    given: Option<&str>,
+    now_ms: u64,
+) -> Result<Option<u64>, String> {
     let Some(text) = given else {
         return Ok(None);
     };

@@ -146,6 +146,7 @@ async fn image_lists_are_filtered_and_paged() {
         ("name=docker://a/open:other".to_owned(), 0),
         ("name=nothing".to_owned(), 0),
         ("node=m-2".to_owned(), 1),
+        ("node=M-2".to_owned(), 1),
         (format!("digest={layer}"), 1),
         (format!("digest={layer}&node=m-2"), 0),
     ] {
