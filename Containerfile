@@ -10,8 +10,10 @@ WORKDIR /source
 COPY . .
 # The commit for `darner --version`: --build-arg DARNER_BUILD_REVISION=$(git rev-parse --short=8 HEAD)
 ARG DARNER_BUILD_REVISION
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/source/target \
+# Builds for several platforms run at the same time, and the tools in `target` work on only one.
+ARG TARGETARCH
+RUN --mount=type=cache,id=darner-crates-$TARGETARCH,target=/usr/local/cargo/registry \
+    --mount=type=cache,id=darner-target-$TARGETARCH,target=/source/target \
     ./package "$(dpkg --print-architecture)" program \
     && mkdir -p /image/etc/ssl/certs /image/var/lib/darner \
     && cp "target/$(uname -m)-unknown-linux-musl/dist/darner" /image/darner \

@@ -1,5 +1,6 @@
 # A tag such as v0.6.0 passes the gate, and then publishes the packages, and the signed image and chart.
-# Those are ghcr.io/OWNER/REPOSITORY and oci://ghcr.io/OWNER/charts/darner; the variable REGISTRY selects another host.
+# Those are ghcr.io/OWNER/REPOSITORY and oci://ghcr.io/OWNER/charts/darner; the variable REGISTRY selects another host,
+# with the variable REGISTRY_USERNAME and the secret REGISTRY_PASSWORD as its login.
 # After the first release, check that both are public.
 name: release
 on:
@@ -21,7 +22,11 @@ jobs:
       - uses: sigstore/cosign-installer@v4.1.2
       # skopeo, Helm and cosign all read Docker's login.
       - uses: docker/login-action@v3
-        with: { registry: "${{ env.REGISTRY }}", username: "${{ github.actor }}", password: "${{ github.token }}" }
+        with:
+          registry: ${{ env.REGISTRY }}
+          username: ${{ vars.REGISTRY_USERNAME || github.actor }}
+          # GitHub's token must not go to another host.
+          password: ${{ env.REGISTRY == 'ghcr.io' && github.token || secrets.REGISTRY_PASSWORD }}
       - run: ./package release "$GITHUB_REF_NAME" amd64 arm64 archive deb rpm sbom push "$REGISTRY/${GITHUB_REPOSITORY,,}" sign
         # Level 3 with LTO saves a pull about a tenth of its CPU time, but the build takes too much time and memory for users.
         # Only these flags override the levels that Cargo.toml gives to single crates.
