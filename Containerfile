@@ -4,7 +4,7 @@
 #
 # `./package image` makes the same image for several architectures and without a container engine. It reads the last stage
 # of this file, and adds the licence notices that an image needs if you give it to others.
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates python3-venv
 WORKDIR /source
 COPY . .

@@ -19,6 +19,10 @@ jobs:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
       - run: .github/prepare rust
+      - uses: actions/setup-python@v6
+        with: { python-version: "3.15" }
+      - uses: actions/setup-go@v6
+        with: { go-version: "1.27", cache: false }
       - uses: sigstore/cosign-installer@v4.1.2
       # skopeo, Helm and cosign all read Docker's login.
       - uses: docker/login-action@v3

@@ -187,7 +187,7 @@ pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<
 
 /// A fault of a node's identity with which it starts all the same.
 fn identity_warning(command: ProcessCommand, settings: &Settings) -> Option<String> {
-    let role = Some(settings.mirror.role).filter(|_| command == ProcessCommand::Mirror)?;
+    let role = (command == ProcessCommand::Mirror).then_some(settings.mirror.role)?;
     let error = ProcessIdentity::check(settings, role).err()?;
     let source = CertificateSource::new(settings, role, None).ok()?;
     let cause = with_causes(&error);

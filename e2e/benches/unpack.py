@@ -12,7 +12,6 @@ writes to so many MB a second.
 
 import contextlib
 import itertools
-
 import json
 import os
 import secrets
@@ -25,7 +24,6 @@ import tarfile
 import threading
 import time
 from collections.abc import Iterator
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -277,7 +275,7 @@ def main() -> None:
     print(run("containerd", "--version"))
     print("| image | containerd | seconds | over the default | CPU seconds |\n|---|---|--:|--:|--:|")
     slow_link = SlowLink()
-        with limited_disk(int(os.environ["DISK_MB"])) if "DISK_MB" in os.environ else contextlib.nullcontext():
+    with limited_disk(int(os.environ["DISK_MB"])) if "DISK_MB" in os.environ else contextlib.nullcontext():
         for row in sys.argv[1:] or ROWS:
             measure_row(row, variants, slow_link)
 

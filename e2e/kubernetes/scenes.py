@@ -12,7 +12,6 @@ from pathlib import Path
 
 import autoscaling
 import benchmark
-
 import build_pods
 import fast_unpack
 import full_disks
@@ -22,7 +21,6 @@ import model_pods
 import outage
 import outside_hosts
 import platforms
-
 import pod_tokens
 import relay
 import starts

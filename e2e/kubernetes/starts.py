@@ -67,7 +67,6 @@ def install(cluster: Cluster) -> None:
         cluster.push(image)
     VALUES_FILE.write_text(json.dumps(RELEASE_VALUES))
     helm("install", "--create-namespace", f"--values={VALUES_FILE}", seconds=TIMEOUT * 2)
-    
 
 
 def uninstall() -> None:

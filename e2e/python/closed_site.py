@@ -38,7 +38,7 @@ class Image:
     parts: dict[str, list[bytes]]
 
     @staticmethod
-    def of(layers: list[bytes], architecture: str = "amd64") -> "Image":
+    def of(layers: list[bytes], architecture: str = "amd64") -> Image:
         rootfs = {"type": "layers", "diff_ids": [digest_of(layer) for layer in layers]}
         config = json.dumps({"os": "linux", "architecture": architecture, "rootfs": rootfs}).encode()
         manifest = {"schemaVersion": 2, "mediaType": f"{OCI}.manifest.v1+json"}
@@ -48,7 +48,7 @@ class Image:
         return Image("manifest.v1+json", root, {architecture: [root, config, *layers]})
 
     @staticmethod
-    def index(*images: "Image") -> "Image":
+    def index(*images: Image) -> Image:
         parts = {architecture: part for image in images for architecture, part in image.parts.items()}
         entries = [
             descriptor("manifest.v1+json", part[0]) | {"platform": {"os": "linux", "architecture": architecture}}
@@ -57,7 +57,7 @@ class Image:
         index = {"schemaVersion": 2, "mediaType": f"{OCI}.index.v1+json", "manifests": entries}
         return Image("index.v1+json", json.dumps(index).encode(), parts)
 
-    def only(self, architecture: str) -> "Image":
+    def only(self, architecture: str) -> Image:
         return Image(self.kind, self.root, {architecture: self.parts[architecture]})
 
     def blobs(self) -> set[bytes]:
@@ -86,7 +86,7 @@ def request(url: str, **options) -> bytes | None:
     try:
         with HTTP.open(urllib.request.Request(url, **options), timeout=60) as response:
             return response.read()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return None
 
 
@@ -108,7 +108,7 @@ class Process:
     def url(self, listener: str) -> str:
         return f"http://{self.settings[f'{listener}.listen']}"
 
-    def start(self, minutes_off: int = 0, program: str | Path = PROGRAM) -> "Process":
+    def start(self, minutes_off: int = 0, program: str | Path = PROGRAM) -> Process:
         lines = [f"{key} = {json.dumps(value)}" for key, value in self.settings.items()]
         if self.role == "mirror":
             lines += ["[[upstream]]", 'name = "shore.test"', 'url = "http://127.0.0.1:5000"']

@@ -13,10 +13,9 @@ pub fn workspace() -> PathBuf {
     here.parent().unwrap_or(here).to_owned()
 }
 
-/// Cargo's target directory. The tests' executables are in `<target>/<profile>/deps`.
+/// Cargo's target directory.
 pub fn target() -> Result<PathBuf> {
-    let executable_path = std::env::current_exe().context("the test's own executable")?;
-    let profile = profile_directory(&executable_path)?;
+    let profile = profile_directory()?;
     Ok(profile.parent().context("no target directory")?.to_owned())
 }
 
@@ -55,8 +54,7 @@ pub fn darner() -> Result<PathBuf> {
         );
         return Ok(path);
     }
-    let executable_path = std::env::current_exe().context("the test's own executable")?;
-    let path = profile_directory(&executable_path)?.join("darner");
+    let path = profile_directory()?.join("darner");
     match FRESHNESS.get_or_init(|| check_fresh(&path)) {
         Ok(()) => Ok(path),
         Err(reason) => anyhow::bail!(
@@ -177,14 +175,14 @@ fn probe(address: SocketAddr) -> std::io::Result<TcpSocket> {
     Ok(socket)
 }
 
-fn profile_directory(executable: &Path) -> Result<PathBuf> {
-    let deps = executable.parent().context("no directory")?;
-    let profile = if deps.ends_with("deps") {
-        deps.parent().context("no profile directory")?
-    } else {
-        deps
-    };
-    Ok(profile.to_owned())
+/// Cargo puts the executable of a test or a benchmark below `<target>/<profile>/build`.
+fn profile_directory() -> Result<PathBuf> {
+    let executable = std::env::current_exe().context("the test's own executable")?;
+    let build = executable.ancestors().find(|it| it.ends_with("build"));
+    let profile = build.and_then(Path::parent);
+    Ok(profile
+        .context("this executable is not in cargo's build directory")?
+        .to_owned())
 }
 
 #[cfg(test)]

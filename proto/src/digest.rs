@@ -268,7 +268,7 @@ fn parse_hex<const N: usize>(hex: &str) -> Result<[u8; N], Invalid> {
         ));
     }
     let mut hash = [0; N];
-    for (byte, pair) in hash.iter_mut().zip(digits.chunks_exact(2)) {
+    for (byte, pair) in hash.iter_mut().zip(digits.as_chunks::<2>().0) {
         *byte = (nibble(pair[0])? << 4) | nibble(pair[1])?;
     }
     Ok(hash)

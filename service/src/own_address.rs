@@ -90,7 +90,7 @@ impl AdvertisedHost {
     /// Drops an address that the host has lost, and keeps the primary one up to date while it is needed.
     pub(crate) async fn follow_interfaces(&self) -> Infallible {
         let Some(wildcard) = self.wildcard else {
-            return std::future::pending().await;
+            match std::future::pending::<Infallible>().await {}
         };
         loop {
             crate::beat::sleep_within(CHECK_INTERVAL).await;

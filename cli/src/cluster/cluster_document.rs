@@ -6,7 +6,7 @@ use clap_complete::ArgValueCompleter;
 use darner_api::clusters::StoredCluster;
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StructureStyle};
+use serde_saphyr::granit_parser::{Event, Parser, StructureStyle};
 
 use super::client::ClientError;
 use super::collection::{ApiCollection, ApiSession};
@@ -134,23 +134,19 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
 
 /// A JSON template with an unset variable gives `{"upload": }`. YAML takes that for null, which would lift the limit.
 fn check_syntax(text: &str) -> Result<(), String> {
-    let characters = Vec::from_iter(text.chars());
     let mut open = Vec::new();
     for event in Parser::new_from_str(text) {
         let (at, why) = match event {
-            Ok((Event::MappingStart(style, ..) | Event::SequenceStart(style, ..), _)) => {
+            Ok((Event::MappingStart { style, .. } | Event::SequenceStart { style, .. }, _)) => {
                 open.push(style);
                 continue;
             }
-            Ok((Event::MappingEnd | Event::SequenceEnd, _)) => {
+            Ok((Event::MappingEnd { .. } | Event::SequenceEnd { .. }, _)) => {
                 open.pop();
                 continue;
             }
-            // The parser gives an omitted value as `~`.
-            Ok((Event::Scalar(value, ScalarStyle::Plain, ..), span))
-                if value == "~"
-                    && characters.get(span.start.index()) != Some(&'~')
-                    && open.last() == Some(&StructureStyle::Flow) =>
+            Ok((Event::Scalar { style, .. }, span))
+                if style.is_omitted() && open.last() == Some(&StructureStyle::Flow) =>
             {
                 (
                     span.start,

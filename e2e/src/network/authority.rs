@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -28,7 +29,9 @@ pub struct Pair {
 
 impl Pair {
     pub(crate) fn server_config(&self) -> Result<Arc<ServerConfig>> {
-        let tls = ServerConfig::builder().with_no_client_auth();
+        let tls = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth();
         Ok(Arc::new(tls.with_single_cert(
             vec![CertificateDer::from_pem_file(&self.certificate)?],
             PrivateKeyDer::from_pem_file(&self.key)?,

@@ -21,12 +21,12 @@ impl Balancer {
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             let mut connections = JoinSet::new();
-            for connection_number in 0.. {
+            for first in (0..backends.len()).cycle() {
                 let Ok((client, _)) = listener.accept().await else {
                     continue;
                 };
                 let mut order = backends.clone();
-                order.rotate_left(connection_number % backends.len());
+                order.rotate_left(first);
                 connections.spawn(forward(client, order));
                 while connections.try_join_next().is_some() {}
             }

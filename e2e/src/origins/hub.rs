@@ -62,7 +62,7 @@ pub const BRANCH: (&str, &str) = ("v2", "2220a243fdf4706b3f48f1d95db1a4f5529b4d4
 pub const PATH: &str = "/hf";
 /// The versions of `huggingface_hub` that `e2e/install` installs: a current one, and one that is
 /// two years old.
-pub const CLIENTS: [&str; 2] = ["2.8.0", "0.27.0"];
+pub const CLIENTS: [&str; 2] = ["2.10.0", "0.27.0"];
 /// A Python program that makes many calls of `huggingface_hub`, and prints their results.
 pub const CALLS: &str = include_str!("hub/calls.py");
 

@@ -22,7 +22,12 @@ impl ScenePermit {
     pub(super) fn acquire() -> Self {
         let _first_in_queue = QUEUE.lock();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        while RUNNING.load(Ordering::Relaxed) >= 2 * cpus && !has_idle_cpu(cpus) {}
+        while RUNNING.load(Ordering::Relaxed) >= 2 * cpus {
+            // This sleeps between its samples.
+            if has_idle_cpu(cpus) {
+                break;
+            }
+        }
         RUNNING.fetch_add(1, Ordering::Relaxed);
         Self { _queue: None }
     }

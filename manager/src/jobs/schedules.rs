@@ -227,6 +227,7 @@ impl Schedules {
     ) -> Result<(), DatabaseError> {
         let cron: Result<Cron, _> = schedule.cron.parse();
         let next = cron
+            .as_ref()
             .ok()
             .and_then(|cron| cron.after(now.max(schedule.next_ms)));
         let (name, due) = (&schedule.name, schedule.next_ms);
@@ -234,9 +235,11 @@ impl Schedules {
             Ok(job) => tracing::info!(name, job, "a schedule fired"),
             Err(why) => tracing::warn!(name, why, "a schedule created no job"),
         }
-        let trouble = match result {
-            Ok(_) => self.jobs.unlabelled(&schedule.job.to),
-            Err(why) => Some(why.to_owned()),
+        let trouble = match (cron, result) {
+            // An earlier release may have stored an expression that this one refuses.
+            (Err(invalid), _) => Some(invalid.to_string()),
+            (_, Ok(_)) => self.jobs.unlabelled(&schedule.job.to),
+            (_, Err(why)) => Some(why.to_owned()),
         };
         let sql = "UPDATE schedule SET next = $1, last = $2, last_job = COALESCE($3, last_job),
             trouble = $4 WHERE name = $5 AND next = $2";

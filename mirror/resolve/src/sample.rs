@@ -43,8 +43,12 @@ pub fn is_usable(window: &[u8]) -> bool {
 
 /// The last usable window in the start of a blob, with its offset.
 pub fn in_start(start: &[u8]) -> Option<(u64, &[u8])> {
-    let mut windows = start.chunks_exact(WINDOW as usize).enumerate();
-    let (number, window) = windows.rfind(|(_, window)| is_usable(window))?;
+    let mut windows = start
+        .as_chunks::<{ WINDOW as usize }>()
+        .0
+        .iter()
+        .enumerate();
+    let (number, window) = windows.rfind(|(_, window)| is_usable(*window))?;
     Some((number as u64 * WINDOW, window))
 }
 

@@ -269,10 +269,7 @@ fn split_runs(value: &[u8], pieces: u32) -> Option<(Vec<PieceRun>, &[u8])> {
             return None;
         }
         let hashes = take(&mut rest, 32 * usize::try_from(count).ok()?)?;
-        let hashes = hashes
-            .chunks_exact(32)
-            .filter_map(|hash| PieceHash::try_from(hash).ok());
-        let hashes = hashes.collect();
+        let hashes: Vec<PieceHash> = hashes.as_chunks().0.to_vec();
         let signature = usize::try_from(rest.try_get_u32().ok()?).ok()?;
         runs.push(PieceRun {
             first,

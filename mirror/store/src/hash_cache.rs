@@ -37,7 +37,7 @@ impl HotPieceBudget {
         let fits = |taken: u64| taken.checked_add(bytes).filter(|sum| *sum <= MAX_HOT);
         let taken = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, fits);
         let room = self.clone();
         taken.is_ok().then(|| MemoryPermit { room, bytes })
     }

@@ -235,7 +235,7 @@ fn load_from(
 }
 
 fn open_database(path: &Path) -> Result<Database, redb::Error> {
-    let backend = FileBackend::new(disk::open_writable(path)?)?;
+    let backend = FileBackend::new(disk::open_writable(path)?);
     let mut builder = Database::builder();
     Ok(builder.set_cache_size(CACHE).create_with_backend(backend)?)
 }

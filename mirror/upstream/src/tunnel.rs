@@ -128,7 +128,7 @@ mod tests {
     async fn the_status_of_a_refused_tunnel_is_read() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://user:secret@{}", listener.local_addr().unwrap());
-        let proxies = Matcher::builder().https(url).build();
+        let proxies = Matcher::builder().https(url).build_lossy();
         let server = Uri::from_static("https://registry.invalid/v2/");
         for (response, expected) in [
             ("HTTP/1.1 503 Service Unavailable\r\n\r\n", Some(503)),
@@ -164,8 +164,8 @@ mod tests {
             (head, client)
         };
         for proxies in [
-            Matcher::builder().https(&url).build(),
-            Matcher::builder().http(&url).build(),
+            Matcher::builder().https(&url).build_lossy(),
+            Matcher::builder().http(&url).build_lossy(),
         ] {
             let ((head, mut client), stream) =
                 tokio::join!(proxy(), connect(&proxies, "relay.invalid:7427"));

@@ -93,7 +93,7 @@ impl Upstreams {
         let path = if url.origin() == base.origin() {
             url.path().strip_prefix(base.path().trim_end_matches('/'))?
         } else {
-            Some(url.path()).filter(|_| url.host_str() == Some(REGISTRY))?
+            (url.host_str() == Some(REGISTRY)).then_some(url.path())?
         };
         let request = request::parse(method, path, url.query().unwrap_or_default())?;
         (request.object != ModelObject::Write).then_some(request.revision)

@@ -345,7 +345,7 @@ impl SchedulerState {
         let live = live.filter_map(|session| {
             let node = self.hosts.get(session)?;
             let banned = self.reputation.is_banned(node.number, self.now);
-            Some((&node.host.id, node.host.signing_key?)).filter(|_| !banned)
+            (!banned).then_some((&node.host.id, node.host.signing_key?))
         });
         let past = task.readers.iter().filter(|(host, _)| {
             let number = self.hosts.number_of(host);

@@ -25,7 +25,6 @@ impl PeerCaller {
     ///
     /// # Errors
     /// The caller has no certificate, or one of another role.
-    #[allow(clippy::result_large_err, reason = "the error of every call")]
     pub fn require(&self, roles: &[PeerRole]) -> Result<Option<&Peer>, Status> {
         match self {
             Self::PlainText => Ok(None),
@@ -44,7 +43,6 @@ impl PeerCaller {
     ///
     /// # Errors
     /// The caller is another member.
-    #[allow(clippy::result_large_err, reason = "the error of every call")]
     pub fn require_member(&self, role: Role, id: &HostId) -> Result<(), Status> {
         match self.require(&[role.into()])? {
             Some(peer) if peer.id != *id => Err(Status::permission_denied(format!(
@@ -59,7 +57,6 @@ impl PeerCaller {
     ///
     /// # Errors
     /// The caller is another member.
-    #[allow(clippy::result_large_err, reason = "the error of every call")]
     pub fn require_host(&self, host: &Host) -> Result<(), Status> {
         self.require_member(host.role, &host.id)
     }

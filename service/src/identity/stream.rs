@@ -36,7 +36,11 @@ pub(super) const CHANNEL_BINDING: &[u8] = b"EXPORTER-Channel-Binding";
 
 sockopt_impl!(
     /// The kernel wakes a reader only when it has this many bytes, or the connection has ended.
-    ReceiveLowWater, SetOnly, libc::SOL_SOCKET, libc::SO_RCVLOWAT, usize
+    ReceiveLowWater,
+    SetOnly,
+    libc::SOL_SOCKET,
+    libc::SO_RCVLOWAT,
+    usize
 );
 
 #[derive(Debug)]

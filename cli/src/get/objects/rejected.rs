@@ -28,11 +28,11 @@ pub(super) fn separate(listing: &str) -> Result<(String, Vec<String>), quick_xml
             Event::Start(start) => {
                 let element = start.name();
                 let mut entries = ENTRIES.iter();
-                let entry = entries.find(|(entry, _)| entry.as_bytes() == element.as_ref());
+                let entry = entries.find(|(entry, _)| *entry == element.as_ref());
                 let Some((_, name_element)) = entry else {
                     continue;
                 };
-                let content = reader.read_text(element)?.decode()?.into_owned();
+                let content = reader.read_text(element)?;
                 if let Some(name) = name(&content, name_element)?
                     && (!is_accepted(&name) || content.contains(ENCODED_NAME))
                 {
@@ -57,8 +57,8 @@ fn name(entry: &str, name_element: &str) -> Result<Option<String>, quick_xml::Er
     loop {
         match reader.read_event()? {
             Event::Eof => return Ok(None),
-            Event::Start(start) if start.name().as_ref() == name_element.as_bytes() => {
-                let text = reader.read_text(start.name())?.decode()?.into_owned();
+            Event::Start(start) if start.name().as_ref() == name_element => {
+                let text = reader.read_text(start.name())?;
                 return Ok(Some(unescape(&text)?.into_owned()));
             }
             _ => {}

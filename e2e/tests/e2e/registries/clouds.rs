@@ -79,7 +79,10 @@ fn clouds(scene: &Scene) -> MockServer {
 async fn serve_tls(pair: &Pair, target: SocketAddr) -> Result<JoinSet<()>> {
     let chain = pem::certificates(&fs::read_to_string(&pair.certificate)?)?;
     let key = pem::private_key(&fs::read_to_string(&pair.key)?)?;
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    let config = rustls::ServerConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth();
     let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key)?));
     let listener = TcpListener::bind("0.0.0.0:443").await?;
     let forward = move |acceptor: TlsAcceptor, client: TcpStream| async move {

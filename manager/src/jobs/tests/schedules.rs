@@ -52,6 +52,25 @@ async fn the_database_is_read_only_until_nothing_is_due_in_this_minute() {
     assert!(schedules.check(due + 60_000, &finished).await.is_err());
 }
 
+#[tokio::test]
+async fn a_stored_expression_that_is_now_refused_shows_its_error() {
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
+    let schedules = Schedules::new(database.clone(), Jobs::new(database.clone(), members()));
+    let name: Name = "old".parse().unwrap();
+    let monthly = schedule_settings("0 0 5 * *");
+    schedules.create(change(&name), &monthly).await.unwrap();
+    let mut tx = database.begin().await.unwrap();
+    let as_in_0_6 = sqlx::query("UPDATE schedule SET cron = '0 0 5, * *'");
+    as_in_0_6.execute(&mut *tx).await.unwrap();
+    tx.commit(&database).await.unwrap();
+    let stored = async || schedules.get(&name).await.unwrap().unwrap();
+    schedules.fire(stored().await.next_ms).await.unwrap();
+    let after = stored().await;
+    assert!(after.last_job.is_some());
+    assert!(after.trouble.unwrap().contains("is no schedule"));
+}
+
 /// Two managers over one database, and one that died between its two steps.
 #[tokio::test]
 async fn a_schedule_fires_once_across_managers_and_missed_runs() {

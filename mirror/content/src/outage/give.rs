@@ -139,8 +139,8 @@ impl HolderRules<'_> {
                 ContentPlace::PrivateStore | ContentPlace::Runtime => HolderAnswer::Stored(stored),
             });
         }
-        let bytes = Some(stored)
-            .filter(|_| size <= MAX_MANIFEST)?
+        let bytes = (size <= MAX_MANIFEST)
+            .then_some(stored)?
             .read_verified()
             .await
             .ok()?;

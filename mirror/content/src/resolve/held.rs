@@ -119,7 +119,7 @@ impl ResolveCall<'_> {
             return Err(TagGap::Unknown);
         }
         let listed = ListedSearch::new(self.service, &self.upstream, self.repository, failure);
-        let listed = Some(&listed).filter(|_| self.is_listed());
+        let listed = self.is_listed().then_some(&listed);
         let ResolveTarget::Manifest(Reference::Tag(tag)) = self.target else {
             return Ok((
                 self.find_content(self.target, None, listed, failure)

@@ -142,7 +142,7 @@ impl ImportSpreader {
     /// Asks the owners in turn. Pauses are short at first, since the first nodes that it finds may be as new as this one.
     async fn follow_members(&self) {
         let mut pause = PAUSES.first;
-        for turn in 0.. {
+        for turn in 0..usize::MAX {
             let others = self.others(self.swarm.owners());
             if let Some(other) = others.get(turn % others.len().max(1)) {
                 self.exchange_with(other).await;

@@ -363,7 +363,7 @@ impl OtherNodes {
         kind: RefusalKind,
     ) -> bool {
         let (records, is_of_repository) = (&self.records, kind == RefusalKind::Repository);
-        let name = Some(target).filter(|_| !is_of_repository);
+        let name = (!is_of_repository).then_some(target);
         if records.store.withdrawn_at(repository, name).is_some() {
             return false;
         }

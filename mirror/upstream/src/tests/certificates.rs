@@ -6,6 +6,7 @@ use std::sync::Arc;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
@@ -36,7 +37,7 @@ impl Authority {
     fn verifier(&self) -> ClientCertVerifierBuilder {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.der().clone()).unwrap();
-        WebPkiClientVerifier::builder(Arc::new(roots))
+        WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into())
     }
 
     fn certify(&self) -> (rcgen::Certificate, KeyPair) {
@@ -69,7 +70,9 @@ impl Host {
         script: impl Fn(&str) -> String + Send + Sync + 'static,
     ) -> Self {
         let (certificate, key) = authority.certify();
-        let config = ServerConfig::builder()
+        let config = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_client_cert_verifier(verifier.build().unwrap())
             .with_single_cert(vec![certificate.der().clone()], PrivateKeyDer::from(key))
             .unwrap();

@@ -15,7 +15,10 @@ const RANGE: Range<u64> = 0..1 << 20;
 /// The TLS connections over which a server with these protocols gets four ranges that are open at once.
 async fn connections(protocols: &[&str], size: u64) -> usize {
     let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let mut tls = rustls::ServerConfig::builder()
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    let mut tls = rustls::ServerConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_no_client_auth()
         .with_single_cert(vec![signed.cert.der().clone()], signed.signing_key.into())
         .unwrap();

@@ -436,7 +436,7 @@ impl HistoryDrawing {
         let focus = self.focus;
         let push = self.push(focus, "v1", false);
         let image = self.pushed[self.pushed.len() - 1].1.clone();
-        let reader = Some("alice").filter(|_| style != RuntimeStyle::GetsName);
+        let reader = (style != RuntimeStyle::GetsName).then_some("alice");
         let mut events = vec![Change(push), Pull(pull(reader, focus))];
         match self.subject {
             HistorySubject::Deletions => {

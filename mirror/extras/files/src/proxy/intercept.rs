@@ -13,6 +13,7 @@ use darner_service::settings::ProxyAuthority;
 use darner_service::text_file::TextFileError;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio_rustls::TlsAcceptor;
@@ -113,7 +114,8 @@ impl Interceptor {
         let leaf = params.signed_by(&self.0.key, &self.0.issuer)?;
         let chain = vec![leaf.der().clone(), self.0.authority.clone()];
         let key = PrivatePkcs8KeyDer::from(self.0.key.serialize_der());
-        let mut config = ServerConfig::builder()
+        let mut config = ServerConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(chain, PrivateKeyDer::from(key))?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
