@@ -162,6 +162,10 @@ impl Scene {
                     pending.push(path);
                     continue;
                 }
+                // The manager keeps a socket there.
+                if !path.is_file() {
+                    continue;
+                }
                 let bytes = fs::read(&path)?;
                 for secret in secrets.iter().map(|secret| secret.as_bytes()) {
                     let found = memmem::find(&bytes, secret).is_some();

@@ -250,7 +250,6 @@ impl RuntimeContent {
             }
         };
         self.update_files(&listed, now);
-        self.end_loans(now);
 
         let since = |repository: &_| public_horizon_ms(&self.upstreams, repository);
         let is_origin = |repository: &Repository, digest: &_| {
@@ -330,6 +329,7 @@ impl RuntimeContent {
         {
             self.retention.dropped(now);
         }
+        self.end_loans(now);
         let keeps_layers = self.retention.keeps_layers(self.files.values(), now);
         self.public
             .runtime_evidence()

@@ -58,7 +58,7 @@ pub use cluster_key::{ClusterKey, ClusterKeyStore};
 pub use connector::{ConnectError, Connector};
 pub use join::JoinError;
 pub(crate) use join::{has_joined, is_refusal};
-pub use material::{KeyMaterial, MaterialError, request};
+pub use material::{KeyMaterial, MaterialError, new_key, request};
 pub use metrics::{IdentityMetrics, PeerRefusal};
 pub use peer::{Peer, PeerRole};
 pub use source::{CertificateSource, DEPENDENT_PARTS, HEALTH_PART};

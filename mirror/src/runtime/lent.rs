@@ -27,7 +27,7 @@ impl RuntimeContent {
         passed.filter(is_new).collect()
     }
 
-    /// Follows [`Self::update_files`]. Blocks.
+    /// Needs the files of the current scan. Blocks.
     pub(super) fn end_loans(&mut self, now: Instant) {
         for digest in std::mem::take(&mut self.borrowed) {
             let is_taken = self.stores().any(|it| it.is_runtime_backed(&digest));

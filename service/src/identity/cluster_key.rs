@@ -84,7 +84,7 @@ impl ClusterKey {
         ),
         rcgen::Error,
     > {
-        let (key, authority) = (KeyPair::generate()?, authority_of(self.key.reveal())?);
+        let (key, authority) = (super::new_key()?, authority_of(self.key.reveal())?);
         let (mut own, lasting) = (self.node_certificate(&key, 0)?, authority_params()?);
         (own.not_before, own.not_after) = (lasting.not_before, lasting.not_after);
         Ok((

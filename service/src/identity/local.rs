@@ -114,14 +114,14 @@ impl LocalTlsServer {
         let (addresses, now) = (addresses(listen), system_time());
         let (issuer, text) = match stored(directory, &addresses, now)? {
             StoredAuthority::Whole(issuer, text) => (*issuer, text),
-            StoredAuthority::Missing => make(authority(&addresses), KeyPair::generate()?)?,
+            StoredAuthority::Missing => make(authority(&addresses), super::new_key()?)?,
             StoredAuthority::KeyOnly(key) => {
                 tracing::warn!(directory = %directory.display(), "the CA certificate is damaged or outside its validity, and is signed again; run `darner setup` to give it to the runtimes");
                 make(authority(&addresses), *key)?
             }
             StoredAuthority::Damaged => {
                 tracing::error!(directory = %directory.display(), "the CA key is damaged, and is replaced; runtimes bypass the mirror until you run `darner setup`");
-                make(authority(&addresses), KeyPair::generate()?)?
+                make(authority(&addresses), super::new_key()?)?
             }
         };
         let certificate =
@@ -308,7 +308,7 @@ fn config(
     addresses: &[IpAddr],
     now: SystemTime,
 ) -> Result<Arc<ServerConfig>, LocalError> {
-    let key = KeyPair::generate()?;
+    let key = super::new_key()?;
     let mut params = CertificateParams::default();
     params.not_before = (now - CERTIFICATE_LIFETIME).into();
     params.not_after = (now + CERTIFICATE_LIFETIME).into();

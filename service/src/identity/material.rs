@@ -144,9 +144,14 @@ pub(super) fn verify(
     )
 }
 
+/// The library's default is P-384, with which each handshake takes several times as long.
+pub fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
 /// Generates a key and a certificate request for it. The issuer decides on the name.
 pub fn request() -> Result<(KeyPair, Vec<u8>), MaterialError> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(MaterialError::Make)?;
+    let key = new_key().map_err(MaterialError::Make)?;
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name = rcgen::DistinguishedName::new();
     let request = parameters

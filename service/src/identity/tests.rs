@@ -38,7 +38,7 @@ struct CertificateSpec<'a> {
 
 impl Authority {
     fn new(name: &'static str) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = new_key().unwrap();
         Self { key, name }
     }
 
@@ -89,7 +89,7 @@ impl Authority {
     /// The certificate chain and the key, PEM.
     fn pem(&self, role: PeerRole, id: &str) -> (String, String) {
         let name = peer::uri(role, &id.parse().unwrap());
-        let key = KeyPair::generate().unwrap();
+        let key = new_key().unwrap();
         let spec = CertificateSpec {
             name: &name,
             validity: -60..3600,
@@ -281,7 +281,7 @@ async fn members_stay_connected_while_authorities_are_rotated() {
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     // A server that has renewed already: its chain links the old authority to the new one.
     let id = peer::uri(SEED, &"seed-1".parse().unwrap());
-    let key = KeyPair::generate().unwrap();
+    let key = new_key().unwrap();
     let spec = CertificateSpec {
         name: &id,
         validity: -60..3600,
@@ -354,7 +354,7 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     let authorities = issued::pem_of(&[ca.certificate()]);
     let (chain, key) = ca.pem(MIRROR, "mirror-1");
     let signed = |name: &str, validity| {
-        let key = KeyPair::generate().unwrap();
+        let key = new_key().unwrap();
         let spec = CertificateSpec { name, validity };
         let chain = issued::pem_of(&[ca.signs(&key, &spec)]);
         (chain, key.serialize_pem())
@@ -498,7 +498,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
     let renewer = Arc::new(Renewer {
         requests: Mutex::default(),
         keys: Mutex::default(),
-        authority: KeyPair::generate().unwrap(),
+        authority: new_key().unwrap(),
     });
     let shutdown = ProcessShutdown::default();
     let metrics = IdentityMetrics::default();
@@ -524,7 +524,7 @@ async fn a_certificate_is_renewed_with_a_new_key_once_it_is_due_and_tried_again(
 async fn a_node_starts_with_an_expired_certificate_and_admits_no_peer_until_it_is_renewed() {
     let ca = Authority::new("one");
     let authorities = issued::pem_of(&[ca.certificate()]);
-    let key = KeyPair::generate().unwrap();
+    let key = new_key().unwrap();
     let spec = CertificateSpec {
         name: "spiffe://cluster/darner/mirror/mirror-1",
         validity: -3600..-60,

@@ -105,7 +105,7 @@ async fn an_authority_outside_its_validity_is_signed_again_with_its_key() {
         let path = directory.path();
         let mut params = authority(&addresses(LOOPBACK));
         (params.not_before, params.not_after) = (from.into(), until.into());
-        let (_, text) = make(params, KeyPair::generate().unwrap()).unwrap();
+        let (_, text) = make(params, crate::identity::new_key().unwrap()).unwrap();
         let certificate = &text[text.find("-----BEGIN CERTIFICATE").unwrap()..];
         save(path, &text, certificate).unwrap();
         fs::copy(path.join(AUTHORITY), runtime.path().join(AUTHORITY)).unwrap();

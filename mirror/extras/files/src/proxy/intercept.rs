@@ -78,7 +78,7 @@ impl Interceptor {
         let issuer = Issuer::from_ca_cert_der(&authority, key)?;
         let interceptor = Self(Arc::new(InterceptorInner {
             issuer,
-            key: KeyPair::generate()?,
+            key: darner_service::identity::new_key()?,
             authority,
             permitted,
             cached: LazyCache::expiring(MAX_CACHED_CERTIFICATES, CERTIFICATE_CACHE_TTL),
