@@ -128,10 +128,14 @@ def darner(program, authorities, licences=None):
         if licences:
             shutil.copytree(licences, root / "usr/share/doc/darner")
         needed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
-        for word in needed.split():
-            if word.startswith("/"):
-                (root / word[1:]).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(word, root / word[1:])
+        files = [Path(word) for word in needed.split() if word.startswith("/")]
+        for file in files:
+            # The image has no ld.so.cache, so the loader finds libraries only in the C library's directory.
+            is_loader = file.name.startswith("ld-")
+            beside = file if is_loader else next(it for it in files if it.name.startswith("libc."))
+            place = root / beside.parent.relative_to("/")
+            place.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, place)
         return layer(root, owners), config
 
 
