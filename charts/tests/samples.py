@@ -287,7 +287,7 @@ STORES = [
     Sample("mirror.containerd.configure", [False]),
     Sample("fastUnpack.enabled", [True]),
     Sample("hosts.enabled", [True], role="scheduler"),
-    Sample("hosts.address", ["a.example:1", "[fd00::1]:7423"], ["a", "https://a:1"], role="manager", given=HOSTS),
+    Sample("hosts.address", ["a.example:1", "[fd00::1]:7423"], ["https://a:1"], ["a"], role="manager", given=HOSTS),
     Sample("hosts.seedPort", [1], role="seed", given=HOSTS),
     Sample("hosts.schedulerPort", [1], role="scheduler", given=HOSTS),
     Sample("gossip.enabled", [True, False]),

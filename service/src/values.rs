@@ -181,8 +181,10 @@ pub fn seconds(text: &str) -> Result<Reading<Duration>, String> {
     .warn_if(is_rounded, "only whole seconds count here"))
 }
 
+/// A pasted size may have a non-breaking space. A fraction without a unit is a mistake, which the library reads as bytes.
 fn bytes(text: &str) -> Option<u64> {
-    text.trim().parse().ok().map(|ByteSize(bytes)| bytes)
+    let ByteSize(bytes) = text.trim().replace(char::is_whitespace, " ").parse().ok()?;
+    (text.contains(char::is_alphabetic) || !text.contains('.')).then_some(bytes)
 }
 
 /// Splits `1h 30m` before each digit that follows a unit.

@@ -27,6 +27,7 @@ fn check<T: PartialEq<V> + Debug, V: Debug>(
 fn sizes_have_decimal_and_binary_units() {
     let cases = [
         ("20 GiB", 20 * GIB, ""),
+        ("20\u{a0}GiB", 20 * GIB, ""),
         ("20Gi", 20 * GIB, ""),
         (" 20g ", 20 * GB, ""),
         ("1.5TB", 1500 * GB, ""),
@@ -36,7 +37,11 @@ fn sizes_have_decimal_and_binary_units() {
         ("20000", 20_000, "read as 20 kB;"),
         ("21474836480GiB", u64::MAX, "check the unit"),
     ];
-    check(size, &cases, &["", "lots", "-1", "1,5GB", "80%", "1GB/s"]);
+    check(
+        size,
+        &cases,
+        &["", "lots", "-1", "1.5", "1,5GB", "80%", "1GB/s"],
+    );
 }
 
 #[test]

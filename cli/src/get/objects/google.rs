@@ -14,7 +14,7 @@ use reqwest::{Method, Url};
 
 use super::connection::StorageResponseRecorder;
 use super::storage::{
-    SIGNED_URL_LIFETIME, StorageVariables, encoded, problem, retries, signing_options, unsigned_url,
+    SIGNED_URL_LIFETIME, StorageVariables, problem, retries, signing_options, unsigned_url,
 };
 use super::{ObjectRequest, ObjectVersion};
 
@@ -65,11 +65,10 @@ impl GoogleBucket {
     ) -> object_store::Result<ObjectRequest> {
         let token = self.client.credentials().get_credential().await?;
         if self.unsigned.is_none() {
-            // For Google alone, the library puts a key into the URL as it is.
-            let (path, options) = (Path::parse(encoded(key))?, signing_options(version));
+            let options = signing_options(version);
             let signed = self
                 .client
-                .signed_url_opts(Method::GET, &path, SIGNED_URL_LIFETIME, &options)
+                .signed_url_opts(Method::GET, key, SIGNED_URL_LIFETIME, &options)
                 .await;
             let why = match (signed, recorder.refusal()) {
                 (Ok(url), _) => return Ok(ObjectRequest::signed(url)),

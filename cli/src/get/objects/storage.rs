@@ -175,15 +175,11 @@ pub(super) fn unsigned_url(
     key: &Path,
     version: Option<&ObjectVersion>,
 ) -> object_store::Result<Url> {
-    let url = Url::parse(&format!("{bucket}/{}", encoded(key)));
+    let path = utf8_percent_encode(key.as_ref(), ENCODED_IN_KEYS);
+    let url = Url::parse(&format!("{bucket}/{path}"));
     let mut url = url.map_err(|_| problem(format!("{bucket} is not a URL")))?;
     add_version(&mut url, version);
     Ok(url)
-}
-
-/// A key as the path of a URL.
-pub(super) fn encoded(key: &Path) -> String {
-    utf8_percent_encode(key.as_ref(), ENCODED_IN_KEYS).to_string()
 }
 
 pub(super) fn add_version(url: &mut Url, version: Option<&ObjectVersion>) {
