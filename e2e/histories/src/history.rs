@@ -219,6 +219,23 @@ pub(super) fn beside_paused_seed() -> History {
     drawing.into_history()
 }
 
+/// Without seeds, a node pulls a tag while it cannot reach the other mirrors, and no scheduler notices that.
+pub(super) fn after_short_partition() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let image = drawing.push_to_new_repository(Some(HUB), None);
+    let [holder, ..] = [(); 3].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
+    drawing.add(AgingEvent::TimePasses(HOUR));
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(holder)],
+        Disturbance::Partitioned,
+    ));
+    drawing.pull(holder, image.by_tag());
+    drawing.add(AgingEvent::Recover);
+    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    drawing.on_new_node(AgingEvent::Check);
+    drawing.into_history()
+}
+
 struct AgingDrawing {
     random: SeededRandom,
     topology: Topology,

@@ -112,6 +112,11 @@ fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
     report::run(&history::beside_paused_seed())
 }
 
+#[test]
+fn owners_learn_a_tag_that_was_pulled_during_a_partition() -> Result<()> {
+    report::run(&history::after_short_partition())
+}
+
 /// Returns whether it has passed. A failure is printed at once.
 fn run_seed(draw: fn(u64) -> History, seed: u64) -> bool {
     let outcome = catch_unwind(|| report::run(&draw(seed)));

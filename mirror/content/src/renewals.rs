@@ -3,7 +3,7 @@
 //!
 //! It is the same for images in containerd, for those from before the install, and for the store of a Docker or Podman host.
 //!
-//! In an outage, a new node needs the owners' records of a tag. So a holder also tells each tag to a new owner, and to a seed that
+//! In an outage, a new node needs the owners' records of a tag. So a holder also tells each tag to a new owner, and to one that
 //! answers pings again.
 
 mod held_names;
@@ -45,7 +45,7 @@ impl ContentService {
                 let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
                 let parts = self.0.public.parts();
                 let mut owners = parts.swarm.watch_owners();
-                let mut returns = parts.peers.reachability().watch_returning_seeds();
+                let mut returns = parts.peers.reachability().watch_returns();
                 sleep(FIRST_ROUND_AFTER).await;
                 // A new owner starts a round on all nodes at once. That round leaves this time alone, so regular rounds stay apart.
                 let mut regular_at = Instant::now();

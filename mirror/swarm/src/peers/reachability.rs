@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::id::{Host, HostId, Role};
+use darner_proto::id::{Host, HostId};
 use darner_proto::peer::PATH_PREFIX;
 use darner_proto::scheduler::PingFailure;
 use darner_proto::timeouts;
@@ -46,7 +46,7 @@ pub struct Reachability {
     connector: Connector,
     shutdown: ProcessShutdown,
     hosts: Arc<Mutex<PingedHosts>>,
-    returning_seeds: watch::Sender<()>,
+    returns: watch::Sender<()>,
 }
 
 /// Each entry has a task that pings the host, and removes the entry in the end.
@@ -118,7 +118,7 @@ impl Reachability {
             connector,
             shutdown,
             hosts: Arc::default(),
-            returning_seeds: watch::Sender::default(),
+            returns: watch::Sender::default(),
         }
     }
 
@@ -188,9 +188,9 @@ impl Reachability {
         (unreachable.failure == PingFailure::Silent).then_some(unreachable.since)
     }
 
-    /// Changes whenever a seed that could not be reached answers again.
-    pub fn watch_returning_seeds(&self) -> watch::Receiver<()> {
-        self.returning_seeds.subscribe()
+    /// Changes whenever a node that could not be reached answers again.
+    pub fn watch_returns(&self) -> watch::Receiver<()> {
+        self.returns.subscribe()
     }
 
     /// Records that `host` has responded to a request for pieces.
@@ -202,20 +202,15 @@ impl Reachability {
     /// Records that `host` is alive, whatever its pings say.
     pub fn responded(&self, host: &Host) {
         if let Some(state) = self.hosts.lock().get(host) {
-            self.record(host, state, Ok(()));
+            self.record(state, Ok(()));
         }
     }
 
-    fn record(
-        &self,
-        host: &Host,
-        state: &watch::Sender<PingState>,
-        result: Result<(), PingFailure>,
-    ) {
+    fn record(&self, state: &watch::Sender<PingState>, result: Result<(), PingFailure>) {
         let was_failing = state.borrow().unreachable().is_some();
         state.send_modify(|state| state.record(result));
-        if was_failing && result.is_ok() && host.role == Role::Seed {
-            self.returning_seeds.send_replace(());
+        if was_failing && result.is_ok() {
+            self.returns.send_replace(());
         }
     }
 
@@ -279,7 +274,7 @@ impl Reachability {
             for _ in 0..2 {
                 let result = timeout(timeouts::PING, &mut ping).await;
                 let result = result.ok();
-                self.record(host, state, result.unwrap_or(Err(PingFailure::Silent)));
+                self.record(state, result.unwrap_or(Err(PingFailure::Silent)));
                 if result.is_some() {
                     break;
                 }
@@ -388,7 +383,7 @@ mod tests {
             reachability.guard::<()>(&silent, PAUSE.first / 2, std::future::pending());
         assert!(matches!(last_resort.await, Err(PeerError::NoPing)));
         assert!(reachability.silent_since(&silent).unwrap() + PAUSE.first / 2 <= Instant::now());
-        let returns = reachability.watch_returning_seeds();
+        let returns = reachability.watch_returns();
         assert!(reachability.is_cut_off_from_all([&silent].into_iter()));
         assert!(!reachability.is_cut_off_from_all([].into_iter()));
         reachability.sent_pieces(&host("other", Role::Mirror));
