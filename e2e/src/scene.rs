@@ -162,7 +162,7 @@ impl Scene {
                     pending.push(path);
                     continue;
                 }
-                // The manager keeps a socket there.
+                // A manager's data directory has a socket, which cannot be read.
                 if !path.is_file() {
                     continue;
                 }

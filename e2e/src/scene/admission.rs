@@ -23,7 +23,7 @@ impl ScenePermit {
         let _first_in_queue = QUEUE.lock();
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         while RUNNING.load(Ordering::Relaxed) >= 2 * cpus {
-            // This sleeps between its samples.
+            // `has_idle_cpu` sleeps, so this loop does not spin.
             if has_idle_cpu(cpus) {
                 break;
             }

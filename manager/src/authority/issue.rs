@@ -52,7 +52,7 @@ pub struct CertificateOrder<'a> {
 /// # Errors
 /// The library cannot make the key or certificate.
 pub fn authority(number: usize, now: u64) -> Result<AuthorityRecord, CertificateError> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+    let key = darner_service::identity::new_key()?;
     let name = format!(
         "Darner authority {number} {}",
         crate::random::hexadecimal::<4>()

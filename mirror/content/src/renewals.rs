@@ -45,7 +45,7 @@ impl ContentService {
                 let (mut schedule, mut retry_after) = (RenewalSchedule::default(), Duration::ZERO);
                 let parts = self.0.public.parts();
                 let mut owners = parts.swarm.watch_owners();
-                let mut returns = parts.peers.reachability().watch_returns();
+                let mut returns = parts.peers.reachability().watch_returning_nodes();
                 sleep(FIRST_ROUND_AFTER).await;
                 // A new owner starts a round on all nodes at once. That round leaves this time alone, so regular rounds stay apart.
                 let mut regular_at = Instant::now();

@@ -144,7 +144,7 @@ pub(super) fn verify(
     )
 }
 
-/// The library's default is P-384, with which each handshake takes several times as long.
+/// Generates a P-256 key. The library's default, P-384, makes handshakes slower.
 pub fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }

@@ -46,7 +46,7 @@ pub struct Reachability {
     connector: Connector,
     shutdown: ProcessShutdown,
     hosts: Arc<Mutex<PingedHosts>>,
-    returns: watch::Sender<()>,
+    returning_nodes: watch::Sender<()>,
 }
 
 /// Each entry has a task that pings the host, and removes the entry in the end.
@@ -118,7 +118,7 @@ impl Reachability {
             connector,
             shutdown,
             hosts: Arc::default(),
-            returns: watch::Sender::default(),
+            returning_nodes: watch::Sender::default(),
         }
     }
 
@@ -189,8 +189,8 @@ impl Reachability {
     }
 
     /// Changes whenever a node that could not be reached answers again.
-    pub fn watch_returns(&self) -> watch::Receiver<()> {
-        self.returns.subscribe()
+    pub fn watch_returning_nodes(&self) -> watch::Receiver<()> {
+        self.returning_nodes.subscribe()
     }
 
     /// Records that `host` has responded to a request for pieces.
@@ -210,7 +210,7 @@ impl Reachability {
         let was_failing = state.borrow().unreachable().is_some();
         state.send_modify(|state| state.record(result));
         if was_failing && result.is_ok() {
-            self.returns.send_replace(());
+            self.returning_nodes.send_replace(());
         }
     }
 
@@ -383,7 +383,7 @@ mod tests {
             reachability.guard::<()>(&silent, PAUSE.first / 2, std::future::pending());
         assert!(matches!(last_resort.await, Err(PeerError::NoPing)));
         assert!(reachability.silent_since(&silent).unwrap() + PAUSE.first / 2 <= Instant::now());
-        let returns = reachability.watch_returns();
+        let returns = reachability.watch_returning_nodes();
         assert!(reachability.is_cut_off_from_all([&silent].into_iter()));
         assert!(!reachability.is_cut_off_from_all([].into_iter()));
         reachability.sent_pieces(&host("other", Role::Mirror));
