@@ -1,9 +1,11 @@
-//! Reads what the [rules](super::holder) let this node give out. The registry must be down.
+//! Reads what the [rules](super::holder) let this node give out.
+//!
+//! Content and digests need this node's verdict that the registry is down. What keeps another node from serving an image does not:
+//! that node may lack a route to a registry that works.
 
 use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_resolve::sample::MIN_SHARED_SIZE;
 use darner_mirror_store::StoredContent;
-use darner_mirror_upstream::RegistryHealth;
 use darner_mirror_upstream::{PrivateOpening, declared_media_type};
 use darner_proto::name::{Reference, Repository};
 use darner_proto::outage::answer::OutageAnswer;
@@ -35,18 +37,8 @@ impl ContentService {
                 // A name that is not held costs the registry no probe.
                 if !private.is_empty() && self.opens_to_peers(repository).await {
                     claims.extend(private);
-                } else if !private.is_empty()
-                    && self.opens_in_outage(repository)
-                    && self.0.resolver.health(repository).await == RegistryHealth::Healthy
-                {
-                    // The asking node may lack a route, and have an older image. It gets the time of this node's pull, but no digest.
-                    claims.extend(private.iter().filter_map(TagClaim::record).map(|record| {
-                        TagClaim::Record(ClaimedRecord {
-                            digest: unknown_image(),
-                            weight: RecordWeight::Expired,
-                            ..*record
-                        })
-                    }));
+                } else if self.opens_in_outage(repository) {
+                    claims.extend(private.into_iter().map(without_digest));
                 }
             }
             wire::Claims {
@@ -63,12 +55,12 @@ impl ContentService {
     ) -> BoxFuture<'a, Option<OutageAnswer>> {
         Box::pin(async move {
             let (rules, repository) = (HolderRules::of(self)?, &name.repository);
-            rules.holding(repository, &name.target)?;
+            self.opens_in_outage(repository).then_some(())?;
+            if let OutageHolding::Objection(objection) = rules.holding(repository, &name.target)? {
+                return Some(objection);
+            }
             self.opens_to_peers(repository).await.then_some(())?;
             let answer = match rules.give(repository, &name.target).await? {
-                HolderAnswer::Message(
-                    objection @ (OutageAnswer::Withdrawn | OutageAnswer::Public),
-                ) => return Some(objection),
                 HolderAnswer::Message(answer) => answer,
                 HolderAnswer::Stored(blob) => OutageAnswer::Key {
                     size: blob.size(),
@@ -100,6 +92,18 @@ impl ContentService {
         let (health, may_give) =
             tokio::join!(upstream.probe(), self.may_give_out(&upstream, repository));
         may_give && health.opens_private() != PrivateOpening::Closed
+    }
+}
+
+/// The claim as it can only withhold a tag. A record keeps its time, which outranks the records of older images.
+fn without_digest(claim: TagClaim) -> TagClaim {
+    match claim {
+        TagClaim::Record(record) => TagClaim::Record(ClaimedRecord {
+            digest: unknown_image(),
+            weight: RecordWeight::Expired,
+            ..record
+        }),
+        withdrawal @ TagClaim::Withdrawal { .. } => withdrawal,
     }
 }
 
