@@ -9,7 +9,8 @@
 //! Any successful anonymous request for content also confirms that the repository is public.
 //!
 //! A refusal is [judged](crate::judge). A registry that has just returned passes the probe, although its gateway has refused the
-//! request a moment earlier. So a refusal withdraws a held name only if the registry repeats it.
+//! request a moment earlier. So a refusal withdraws a held name only if the registry repeats it. A slow refusal is no gateway's, and
+//! stands at once: its repetition could outlast the wait for a held name, and the client would get the deleted image.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,6 +231,7 @@ impl RunningCheck {
         let (nodes, repository, target) = (&self.shared.nodes, &self.repository, &self.target);
         let (was_served, mut is_repeat) = (nodes.records.has_record(repository, target), false);
         loop {
+            let sent_at = Instant::now();
             let (refusal, demands_login) = match request().await {
                 Ok(answer) => return Ok(answer),
                 Err(CheckFailure::Failed(failure)) => {
@@ -240,6 +242,7 @@ impl RunningCheck {
                     (UpstreamRefusal::of_status(status), true)
                 }
             };
+            let was_quick = sent_at.elapsed() < timeouts::SLOW_REGISTRY;
             let kind = if demands_login {
                 RefusalKind::Repository
             } else {
@@ -251,7 +254,7 @@ impl RunningCheck {
             match judge_refusal(&self.upstream, &refusal, RefusedSender::Lookup, is_in_doubt).await
             {
                 Judgement::Failure(cause) => return Err(cause.into()),
-                Judgement::Withdraw if is_held => is_repeat = true,
+                Judgement::Withdraw if is_held && was_quick => is_repeat = true,
                 Judgement::Withdraw | Judgement::PassOn => {
                     self.record_refusal(kind, method).await;
                     let response = (!demands_login).then_some(refusal);
