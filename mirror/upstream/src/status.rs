@@ -18,6 +18,8 @@ pub struct RegistryStatus {
     pub routed_at: Option<Instant>,
     /// When the registry last served or refused this node a manifest or a blob. Challenges and probes do not count.
     pub served_at: Option<Instant>,
+    /// When the registry last took longer than a probe waits, and still responded in time for a client.
+    pub responded_late_at: Option<Instant>,
     /// Whether the repository's last request has had no response for five seconds, or the registry's host is cut off.
     pub is_silent: bool,
     /// The rest of the longest `Retry-After` for the repository.
@@ -63,6 +65,7 @@ impl Upstream {
             is_cut_off,
             served_at: served_at.max(refused_at),
             responded_at,
+            responded_late_at: transport.traffic.last(TrafficEvent::AnsweredLate),
             routed_at: transport.traffic.last(TrafficEvent::HostAnswered),
             is_silent: is_cut_off || failures.is_silent(&repository),
             limited_for: failures.limited_for(&repository),

@@ -3,7 +3,7 @@
 //! If the cluster holds nothing under the name, the client gets an error at its own deadline, and goes to the registry. Otherwise
 //! an error would cost it the held image, and the held image may be old. So it waits for [`timeouts::HELD_NAME`].
 //!
-//! Once such a wait has run out, later requests stop early, until the registry responds again.
+//! Once such a wait has run out in silence, later requests stop early, until the registry responds again.
 
 use std::future::pending;
 use std::time::Duration;
@@ -98,7 +98,9 @@ impl ResolveCall<'_> {
             self.look_up(LookupPurpose::BesideOwn, end).await;
         }
         sleep_until(end).await;
-        if !stops_early || end > self.began_at + timeouts::SLOW_REGISTRY {
+        // A challenge, a token and a manifest can outlast the wait together, at a registry that responds to each.
+        let is_only_slow = self.status().responded_late_at > Some(self.began_at);
+        if !is_only_slow && (!stops_early || end > self.began_at + timeouts::SLOW_REGISTRY) {
             self.service
                 .0
                 .hangs
