@@ -129,9 +129,12 @@ impl RegistryFront {
                 call.record_problem(PullProblem::NoCredentials, why);
                 return Err(RegistryRefusal::no_manifest(why));
             }
-            RequestedObject::Manifest(Reference::Digest(digest)) if !call.is_head() => {
-                let is_unknown = || !self.content.knows_manifest(repository, *digest);
-                for moved in self.own_tries.take_moved(repository, is_unknown) {
+            RequestedObject::Manifest(Reference::Digest(digest))
+                if !call.is_head()
+                    && self.own_tries.has_any(repository)
+                    && !self.content.knows_manifest(repository, *digest).await =>
+            {
+                for moved in self.own_tries.take(repository) {
                     self.content
                         .record_moved_tag(repository, &moved.tag, moved.is_private);
                 }

@@ -1,6 +1,6 @@
 //! Notices a tag that the runtime has resolved at the registry itself, to another image than the cluster holds.
 //!
-//! The runtime still asks the mirror for the manifest, by digest. If this node does not know that digest, the tag has moved, and no
+//! The runtime still asks the mirror for the manifest, by digest. If that digest is in no held image of the repository, the tag has moved, and no
 //! held image may stand for it in an outage.
 
 use std::collections::HashMap;
@@ -45,15 +45,23 @@ impl OwnTries {
         }
     }
 
-    /// Ends and returns the repository's tries, if a runtime has come back for a manifest that `is_unknown`.
-    pub(crate) fn take_moved(
-        &self,
-        repository: &Repository,
-        is_unknown: impl Fn() -> bool,
-    ) -> Vec<OwnTry> {
-        let has_moved = |_: &Digest, it: &mut OwnTry| {
-            it.repository == *repository && it.began_at.elapsed() < OWN_TRY && is_unknown()
-        };
-        Vec::from_iter(self.0.lock().extract_if(has_moved).map(|it| it.1))
+    pub(crate) fn has_any(&self, repository: &Repository) -> bool {
+        self.0.lock().values().any(|it| it.runs_in(repository))
+    }
+
+    /// Ends and returns the repository's tries.
+    pub(crate) fn take(&self, repository: &Repository) -> Vec<OwnTry> {
+        let mut tries = self.0.lock();
+        Vec::from_iter(
+            tries
+                .extract_if(|_, it| it.runs_in(repository))
+                .map(|it| it.1),
+        )
+    }
+}
+
+impl OwnTry {
+    fn runs_in(&self, repository: &Repository) -> bool {
+        self.repository == *repository && self.began_at.elapsed() < OWN_TRY
     }
 }

@@ -287,10 +287,23 @@ impl<'a> ListedSearch<'a> {
     }
 
     async fn holders(&self, key: Digest) -> Vec<Host> {
-        let service = &self.service.0;
-        match &service.private {
-            Some(private) if private.sharing.is_shared(&self.repository.registry) => {
-                service.public.parts().swarm.find(&key).await
+        self.service.private_holders(self.repository, key).await
+    }
+}
+
+impl ContentService {
+    /// Whether the repository is listed, and this node or another has announced that it would give out the content in an outage.
+    pub(crate) async fn has_listed_holder(&self, repository: &Repository, digest: &Digest) -> bool {
+        let key = keys::content(&repository.registry, digest);
+        self.opens_in_outage(repository)
+            && (self.0.outage.has_key(&key)
+                || !self.private_holders(repository, key).await.is_empty())
+    }
+
+    async fn private_holders(&self, repository: &Repository, key: Digest) -> Vec<Host> {
+        match &self.0.private {
+            Some(private) if private.sharing.is_shared(&repository.registry) => {
+                self.0.public.parts().swarm.find(&key).await
             }
             _ => Vec::new(),
         }

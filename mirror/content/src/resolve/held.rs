@@ -16,7 +16,7 @@ use darner_proto::outage::claims::ClaimQuestion;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use futures_util::FutureExt as _;
-use futures_util::future::join;
+use futures_util::future::{BoxFuture, join};
 use http::{StatusCode, header};
 use tokio::time::Instant;
 
@@ -129,6 +129,7 @@ impl ResolveCall<'_> {
             ));
         };
         let claims = self.collect_claims(tag, listed).boxed().await;
+        tracing::debug!(source = %self.repository, %tag, ?claims, "the nodes' claims about a tag");
         let record = match self.choose(claims).await {
             Err(TagGap::Unknown) => {
                 return self
@@ -324,20 +325,26 @@ impl ResolveCall<'_> {
 }
 
 impl ContentService {
-    /// Whether this node has seen the manifest in the repository, or an index that lists it.
-    pub fn knows_manifest(&self, repository: &Repository, digest: Digest) -> bool {
-        let target = ResolveTarget::Manifest(Reference::Digest(digest));
-        self.0.resolver.is_linked(repository, &digest)
-            || self
-                .0
-                .private
-                .as_ref()
-                .is_some_and(|it| it.checker.knows(repository, &target))
+    /// Whether this node has seen the manifest in the repository, or an index that lists it. While the registry works for them,
+    /// holders show this node no listed image, so those count by their announcements.
+    pub fn knows_manifest<'a>(
+        &'a self,
+        repository: &'a Repository,
+        digest: Digest,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let target = ResolveTarget::Manifest(Reference::Digest(digest));
+            let private = self.0.private.as_ref();
+            self.0.resolver.is_linked(repository, &digest)
+                || private.is_some_and(|it| it.checker.knows(repository, &target))
+                || self.has_listed_holder(repository, &digest).await
+        })
     }
 
-    /// The runtime has resolved the tag at the registry, to an image that this node does not know. No held image may stand for the
+    /// The runtime has resolved the tag at the registry, to an image that the cluster does not hold. No held image may stand for the
     /// tag from now on.
     pub fn record_moved_tag(&self, repository: &Repository, tag: &Tag, is_private: bool) {
+        tracing::info!(source = %repository, %tag, "the runtime has pulled another image past this mirror, so no held image stands for the tag");
         if is_private {
             self.keep_private_tag(
                 repository,
