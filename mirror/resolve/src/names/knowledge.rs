@@ -55,20 +55,26 @@ impl NodeKnowledge {
         known
     }
 
-    /// An index may list a manifest that the registry lacks, so only one that the store holds is known to exist.
+    /// An index may list a manifest that the registry lacks, so only one that the store holds is known to exist. An owner may
+    /// hold none, but has had the registry confirm its tags.
     fn manifest_in(&self, repository: &Repository) -> Option<KnownManifest> {
         let store = &self.nodes.records.store;
         let held = store
             .manifests_of(repository)
             .into_iter()
             .filter(|it| store.size_of(it).is_some());
+        let confirmed = store
+            .tags_checked_after(repository, 0)
+            .into_iter()
+            .filter(|(tag, _)| store.tag_vouches(repository, tag))
+            .map(|(tag, _)| Reference::Tag(tag));
         let exists = |reference: &Reference| {
             let target = ResolveTarget::Manifest(reference.clone());
             store.withdrawn_at(repository, Some(&target)).is_none()
         };
         Some(KnownManifest {
             repository: repository.name.clone(),
-            reference: held.map(Reference::Digest).find(exists)?,
+            reference: held.map(Reference::Digest).chain(confirmed).find(exists)?,
             is_public: true,
         })
     }
