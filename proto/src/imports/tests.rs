@@ -307,7 +307,7 @@ proptest! {
         exchange(first, second);
         exchange(second, third);
         exchange(third, first);
-        // Ids leave `removed_ms` out, as those of version 0.2.0 do. So equal imports of the same millisecond may differ in it.
+        // Ids leave `removed_ms` out, so equal imports of the same millisecond may differ in it.
         let entries = |lists: &ImportLists| {
             Vec::from_iter(lists.confirmed().entries().map(|it| ImportedImage { removed_ms: None, ..it.clone() }))
         };

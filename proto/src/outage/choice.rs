@@ -137,9 +137,17 @@ pub fn choose_tag(
         weight: RecordWeight::Unvouched,
         ..it.1
     });
-    let vouched = standing.iter().filter_map(|it| vouched(it, &standing));
-    let chosen = match (newest(vouched), newest(of_one_node)) {
-        (Some(vouched), _) => vouched,
+    let vouched = || standing.iter().filter_map(|it| vouched(it, &standing));
+    let chosen = match (newest(vouched()), newest(of_one_node)) {
+        (Some(newest), _) => {
+            // A former owner may have the latest pull, and none of the renewals since.
+            let same = vouched()
+                .filter(|it| (it.digest, it.is_private) == (newest.digest, newest.is_private));
+            ClaimedRecord {
+                seen_ms: same.fold(0, |latest, it| it.seen_ms.max(latest)),
+                ..newest
+            }
+        }
         (None, Some(record)) if trust.takes_one_word => record,
         (None, Some(_)) => return Err(TagGap::Unvouched),
         (None, None) if servable().next().is_some() => return Err(TagGap::Withdrawn),
@@ -261,6 +269,18 @@ mod tests {
         assert_eq!(chosen(&claims), Ok((image(1), 5)));
         claims.push((Mirror, record(2, 6)));
         assert_eq!(chosen(&claims), Err(TagGap::Superseded));
+    }
+
+    #[test]
+    fn the_latest_vouched_renewal_of_the_chosen_image_counts() {
+        let renewed = |seen_ms| changed(record(1, 4), |it| it.seen_ms = seen_ms);
+        let claims = [
+            (Own, record(1, 5)),
+            (Seed, renewed(9)),
+            (Mirror, renewed(20)),
+        ];
+        let chosen = choose_tag(&claims, TagTrust::default()).unwrap();
+        assert_eq!((chosen.pulled_ms, chosen.seen_ms), (5, 9));
     }
 
     #[test]
