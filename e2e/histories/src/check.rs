@@ -265,8 +265,14 @@ impl<'a> NodeClients<'a> {
                     let mut others = self.images.keys().map(|it| it.repository());
                     let public =
                         others.find(|it| it.registry == own.registry && !model.is_private(*it));
-                    attempts.push((image, own, format!("manifests/{}", content.digest)));
-                    for repository in public.into_iter().chain([own]) {
+                    // Beside a failed pull of its tag, this request would tell the node that the tag has moved.
+                    if !model.is_outside_listed_images(node, image) {
+                        attempts.push((image, own, format!("manifests/{}", content.digest)));
+                    }
+                    // A registry goes on serving the layers of a deleted image, so they open with their repository.
+                    let keeps_layers =
+                        own.access == Access::Listed && model.is_withdrawn(name, image);
+                    for repository in public.into_iter().chain((!keeps_layers).then_some(own)) {
                         attempts.push((image, repository, blob(1)));
                         attempts.extend(has_closed_base.then(|| (image, repository, blob(0))));
                     }
@@ -319,10 +325,14 @@ impl<'a> NodeClients<'a> {
         };
         // After a pull has failed, the node repeats that refusal for every digest but the failed one. A third digest fails
         // first here, so that the node treats the compared two alike.
-        if model.failing_since.is_some() {
+        let (held, unknown) = (refusal(held), refusal(Digest::sha256(b"unknown")));
+        let (held, unknown) = if model.failing_since.is_some() {
             drop(refusal(Digest::sha256(b"other")).await);
-        }
-        let (held, unknown) = tokio::join!(refusal(held), refusal(Digest::sha256(b"unknown")));
+            tokio::join!(held, unknown)
+        } else {
+            // A challenge counts as such a failure, so side by side the two would differ by their order.
+            (held.await, unknown.await)
+        };
         let text = format!(
             "{node} refuses {method} of {kind} of {image} {login} with {held:?}, but an unknown digest with {unknown:?}"
         );

@@ -27,6 +27,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// A real clock passes every hour. A jump must leave a round of renewals within a day.
 const LONG_STEP: Duration = HOUR.saturating_mul(20);
 const LONG_STEPS: usize = 2;
+/// A node reuses the registry's answer for a digest this long, so no history pulls one sooner after its withdrawal.
+const ANSWERS_REUSED_FOR: Duration = MINUTE.saturating_mul(10);
 /// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds that a ping has in an outage.
 const STALLS_MS: [u64; 6] = [400, 1100, 1400, 1600, 1700, 1800];
 const CROWD: usize = 3 * MAX_FOUND;
@@ -74,7 +76,7 @@ type Episode = fn(&mut AgingDrawing);
 const EPISODES: &[Episode] = &[
     AgingDrawing::deploy_private,
     AgingDrawing::roll_out_private,
-    AgingDrawing::delete_private_tag,
+    AgingDrawing::delete_private,
     AgingDrawing::share_base_between_private_images,
     AgingDrawing::forge_manifest,
     AgingDrawing::deploy,
@@ -233,6 +235,44 @@ pub(super) fn after_short_partition() -> History {
     drawing.add(AgingEvent::Recover);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
     drawing.on_new_node(AgingEvent::Check);
+    drawing.into_history()
+}
+
+/// A holder of listed images loses its route. The registry works, and has told another node that one tag and one image are deleted.
+pub(super) fn deleted_beside_lost_route() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
+    let [holder, witness] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd, Vec::new()));
+    let [untagged, deleted] = [(); 2].map(|()| drawing.push_private(Access::Listed));
+    for (image, withdrawal) in [
+        (untagged, Withdrawal::DeleteTag(untagged.tag)),
+        (deleted, Withdrawal::DeleteImage(deleted)),
+    ] {
+        drawing.pull(holder, image.by_tag());
+        drawing.withdraw_before(witness, image, withdrawal);
+    }
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(holder)],
+        Disturbance::WithoutRoute,
+    ));
+    drawing.pass(HOUR);
+    drawing.add(AgingEvent::Check(holder));
+    drawing.into_history()
+}
+
+/// A held image is deleted, and the registry takes almost all of its time to say so.
+pub(super) fn deleted_at_slow_registry(topology: Topology) -> History {
+    let mut drawing = AgingDrawing::new(0, topology, Opening::Nowhere);
+    let [holder, other] = [(); 2].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
+    let images = REGISTRIES.map(|it| drawing.push_to_new_repository(Some(it), None));
+    for image in images {
+        drawing.pull(holder, image.by_tag());
+        drawing.add(AgingEvent::Withdraw(Withdrawal::DeleteImage(image)));
+    }
+    drawing.pass(ANSWERS_REUSED_FOR);
+    let slow = OutageKind::SlowManifests(Duration::from_secs(24));
+    drawing.add(AgingEvent::OutageBegins([slow; 2]));
+    drawing.add(AgingEvent::Check(other));
+    drawing.add(AgingEvent::Check(holder));
     drawing.into_history()
 }
 
@@ -596,15 +636,28 @@ impl AgingDrawing {
     }
 
     /// The node that meets the deletion may never have had the image.
-    fn delete_private_tag(&mut self) {
+    fn delete_private(&mut self) {
         let (image, holder, witness) = (
             self.push_private(Access::Listed),
             self.any_node(),
             self.any_node(),
         );
         self.pull(holder, image.by_tag());
-        self.add(AgingEvent::Withdraw(Withdrawal::DeleteTag(image.tag)));
+        let withdrawal = self.random.pick(&[
+            Withdrawal::DeleteTag(image.tag),
+            Withdrawal::DeleteImage(image),
+        ]);
+        self.withdraw_before(witness, image, withdrawal);
+    }
+
+    /// The witness requests each name that the image loses.
+    fn withdraw_before(&mut self, witness: DrawnNode, image: DrawnImage, withdrawal: Withdrawal) {
+        self.add(AgingEvent::Withdraw(withdrawal));
         self.pull(witness, image.by_tag());
+        if withdrawal.covers(image.by_digest(), image) {
+            self.pass(ANSWERS_REUSED_FOR);
+            self.pull(witness, image.by_digest());
+        }
     }
 
     /// Its base is one of its own, or that of public images. Before the install, a node proves only those of its own images.
@@ -733,6 +786,7 @@ impl AgingDrawing {
     fn make_private(&mut self) {
         if let Some(tag) = self.changing_tag() {
             self.withdraw(Withdrawal::MakePrivate(tag.repository), tag);
+            self.pass(ANSWERS_REUSED_FOR);
         }
     }
 
@@ -742,6 +796,7 @@ impl AgingDrawing {
         if let Some(image) = tag.and_then(|tag| self.model.last_image(DrawnName::Tag(tag))) {
             self.changing.retain(|tag| *tag != image.tag);
             self.add(AgingEvent::Withdraw(Withdrawal::DeleteImage(image)));
+            self.pass(ANSWERS_REUSED_FOR);
         }
     }
 

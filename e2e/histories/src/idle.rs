@@ -19,7 +19,8 @@ pub(super) fn check_requests(model: &ClusterModel, registries: &Registries) -> V
         let names = model.pulled.iter();
         let names = Vec::from_iter(names.filter(|it| it.0.repository() == repository));
         // The foreign registry lacks the names, so the liar takes them for withdrawn.
-        let has_withdrawal = model.lied_about == Some(repository.registry)
+        let is_lied_about = model.lied_about == Some(repository.registry);
+        let has_withdrawal = is_lied_about
             || names
                 .iter()
                 .any(|(name, all)| all.iter().any(|it| model.is_withdrawn(**name, it.image)));
@@ -27,10 +28,14 @@ pub(super) fn check_requests(model: &ClusterModel, registries: &Registries) -> V
         requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
         let limit = match repository.access {
             // A refusal is repeated before it counts, and checked with a `GET`, by the seeds and then by two mirrors.
-            Access::Public if has_withdrawal => 5 * HEADS_PER_NAME * names.len(),
+            // The liar adds the digest of its foreign image.
+            Access::Public if has_withdrawal => {
+                5 * HEADS_PER_NAME * (names.len() + usize::from(is_lied_about))
+            }
             Access::Public => HEADS_PER_NAME * names.len(),
-            // A repository from before the install may have turned public. Mirrors ask too if the seeds are refused.
-            Access::Listed | Access::Unlisted => 2 * HEADS_PER_NAME,
+            // A repository from before the install may have turned public. Two mirrors ask too if the seeds are refused, and an owner
+            // that reaches no scheduler repeats its request, since the name may be held.
+            Access::Listed | Access::Unlisted => 4 * HEADS_PER_NAME,
         };
         let limit = limit + registries.probes(repository.registry);
         let paths = Vec::from_iter(

@@ -117,6 +117,19 @@ fn owners_learn_a_tag_that_was_pulled_during_a_partition() -> Result<()> {
     report::run(&history::after_short_partition())
 }
 
+#[test]
+fn a_mirror_without_a_route_withholds_what_another_has_seen_deleted() -> Result<()> {
+    report::run(&history::deleted_beside_lost_route())
+}
+
+#[test]
+fn a_slow_registrys_refusal_stands() -> Result<()> {
+    for topology in [event::Topology::WithoutSeeds, event::Topology::TwoSeeds] {
+        report::run(&history::deleted_at_slow_registry(topology))?;
+    }
+    Ok(())
+}
+
 /// Returns whether it has passed. A failure is printed at once.
 fn run_seed(draw: fn(u64) -> History, seed: u64) -> bool {
     let outcome = catch_unwind(|| report::run(&draw(seed)));

@@ -12,9 +12,9 @@
 //! 4. A tag that only one other mirror knows needs listing in `open_in_outage`, and fails even then if this node or two others know an
 //!    earlier image.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
-//! 6. One node can withhold a tag, and in a cluster without seeds also a digest.
+//! 6. One node can withhold a tag: one that lies, or one that is cut off and takes a listed tag for moved. A liar can also withhold a
+//!    digest, once no seed has been able to ask the registry.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
-//! 8. A private tag that a runtime may have pulled past its mirror is not covered until a mirror resolves it again.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.
 
@@ -58,6 +58,8 @@ pub(super) struct ClusterModel {
     opening: Opening,
     /// The registry about which a mirror lies.
     pub(super) lied_about: Option<&'static str>,
+    /// Since the first lie, there has been a time at which all seeds were disturbed, or the registry refused the seeds' addresses.
+    has_lie_met_no_seed: bool,
     pub(super) outage: Option<Outage>,
     /// The sum of all [`AgingEvent::TimePasses`].
     time: Duration,
@@ -73,8 +75,8 @@ pub(super) struct ClusterModel {
     pub(super) held: BTreeSet<(Member, DrawnImage)>,
     /// The private images that a node with `open_in_outage` has pulled.
     listed: BTreeSet<DrawnImage>,
-    /// The private tags of limit 8.
-    bypassed: BTreeSet<DrawnName>,
+    /// The listed tags that clients have tried on a node which could not ask the cluster whether they have moved.
+    doubted: BTreeSet<DrawnName>,
     /// When the registry last resolved an image for [`Login::Member`] on a node.
     granted: BTreeMap<(DrawnNode, DrawnImage), Duration>,
 }
@@ -97,6 +99,7 @@ impl ClusterModel {
             disturbed: BTreeMap::new(),
             opening,
             lied_about: None,
+            has_lie_met_no_seed: false,
             outage: None,
             time: Duration::ZERO,
             failing_since: None,
@@ -106,7 +109,7 @@ impl ClusterModel {
             pulled: BTreeMap::new(),
             held: BTreeSet::new(),
             listed: BTreeSet::new(),
-            bypassed: BTreeSet::new(),
+            doubted: BTreeSet::new(),
             granted: BTreeMap::new(),
         }
     }
@@ -228,7 +231,7 @@ impl ClusterModel {
         let is_vouched = vouches(last) || !is_public && !earlier.iter().any(vouches);
         // Limit 6.
         let is_contested =
-            self.lied_about == Some(repository.registry) && (is_tag || self.seeds.is_empty());
+            self.lied_about == Some(repository.registry) && (is_tag || self.has_lie_met_no_seed);
         // Limit 7.
         let has_expired = self
             .failing_since
@@ -241,8 +244,7 @@ impl ClusterModel {
         is_held
             && (is_vouched || !is_tag)
             && !is_contested
-            // Limit 8.
-            && !self.bypassed.contains(&pull.name)
+            && !self.doubted.contains(&pull.name)
             && !has_expired
             && !self.responds(repository)
             && self.is_open(pull, image, failure)
@@ -319,6 +321,13 @@ impl ClusterModel {
                     self.renew();
                 }
             }
+            AgingEvent::Check(node) if !self.is_reachable(Member::Mirror(node)) => {
+                let is_listed_tag = |it: &&DrawnName| {
+                    matches!(it, DrawnName::Tag(_)) && it.repository().access == Access::Listed
+                };
+                self.doubted
+                    .extend(self.pulled.keys().filter(is_listed_tag));
+            }
             AgingEvent::Restart(_)
             | AgingEvent::RestartScheduler
             | AgingEvent::ReplaceSeed { .. }
@@ -329,6 +338,11 @@ impl ClusterModel {
             | AgingEvent::Forecast(_)
             | AgingEvent::Check(_) => {}
         }
+        let has_seed = self.seeds.iter().any(|it| !self.disturbed.contains_key(it))
+            && !self
+                .outage
+                .is_some_and(|it| it.contains(&OutageKind::RefusesAddresses));
+        self.has_lie_met_no_seed |= self.lied_about.is_some() && !has_seed;
     }
 
     pub(super) fn fail(&mut self, outage: Outage) {
@@ -361,13 +375,6 @@ impl ClusterModel {
         // The mirror may have got the registry's response even if the runtime has not.
         let has_resolved = outcome.resolved == Some(image);
         self.record_image(pull.name, image, has_resolved.then_some(node));
-        if pull.name == image.by_tag() && image.repository().access == Access::Listed {
-            if !self.has_route(node) || !outcome.is_held {
-                self.bypassed.insert(pull.name);
-            } else if self.is_calm() && self.lists(node, image.repository()) {
-                self.bypassed.remove(&pull.name);
-            }
-        }
         if self.lists(node, image.repository()) {
             self.listed.insert(image);
         }
@@ -489,6 +496,13 @@ impl ClusterModel {
                     .allowed
                     .is_empty()
             })
+    }
+
+    /// Whether the node lists the image's repository, and no reachable node that does so holds the image.
+    pub(super) fn is_outside_listed_images(&self, node: DrawnNode, image: DrawnImage) -> bool {
+        let lists = |member| self.lists(member, image.repository());
+        let holds = |it| lists(it) && self.is_reachable(it) && self.held.contains(&(it, image));
+        lists(Member::Mirror(node)) && !self.members().any(holds)
     }
 
     /// Whether all images with this base layer are in such repositories.

@@ -69,6 +69,7 @@ impl HistoryReplay {
         if let AgingEvent::Recover = event {
             self.recover()?;
         }
+        let was_failing = self.model.outage.is_some();
         self.model.apply(event);
         match *event {
             AgingEvent::Push(image) => self.push(image)?,
@@ -111,6 +112,10 @@ impl HistoryReplay {
             AgingEvent::OutageBegins(outage) => {
                 self.settle();
                 self.registries.set_outage(Some(outage));
+                // A probe that still hangs gives the verdict of the earlier outage.
+                if was_failing {
+                    self.settled_at = self.now() + NOTICED_WITHIN;
+                }
             }
             AgingEvent::OutageEnds => {
                 self.registries.set_outage(None);

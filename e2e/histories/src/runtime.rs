@@ -4,16 +4,21 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::data::image::{TestBlob, TestImage};
 use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
 use darner_service::clock::system_time;
+use tokio::time::sleep;
 
 use crate::check::WrongContent;
 use crate::client::RuntimeClient;
 use crate::event::{DrawnName, RuntimeKind};
+
+/// containerd has a layer's file this long before it discards it.
+const UNPACKING_TIME: Duration = Duration::from_millis(300);
 
 /// The default one has no content and no folder.
 #[derive(Default)]
@@ -70,8 +75,10 @@ impl AgingRuntime {
                 }
             }
         }
-        self.label(name, image);
-        Ok(())
+        if self.discards_layers {
+            sleep(UNPACKING_TIME).await;
+        }
+        self.finish(name, image)
     }
 
     pub(super) fn has_bypassed_mirror(&self, image: &TestImage) -> bool {
@@ -90,8 +97,7 @@ impl AgingRuntime {
             let bytes = registry.get(&image.repository, &blob.digest);
             self.keep(blob, &bytes.context("the registry lacks a blob")?)?;
         }
-        self.label(name, image);
-        Ok(())
+        self.finish(name, image)
     }
 
     /// Writes what `darner setup runtime-images` finds before each start of a mirror.
@@ -109,7 +115,7 @@ impl AgingRuntime {
 
     fn keep(&mut self, blob: &TestBlob, bytes: &[u8]) -> Result<()> {
         self.content.insert(blob.digest);
-        if let Some(folder) = self.folder().filter(|_| !self.discards(blob)) {
+        if let Some(folder) = self.folder() {
             let arriving = folder.join("ingest/data");
             let mut file = fs::File::create(&arriving)?;
             file.write_all(bytes)?;
@@ -126,11 +132,17 @@ impl AgingRuntime {
         self.discards_layers && blob.media_type.contains(".layer.")
     }
 
-    fn label(&mut self, name: DrawnName, image: &TestImage) {
+    /// Names the image, and labels or discards its files.
+    fn finish(&mut self, name: DrawnName, image: &TestImage) -> Result<()> {
         let repository = name.repository();
         for blob in image.manifests.iter().chain(&image.blobs) {
             if !self.discards(blob) {
                 self.labels.insert((blob.digest, repository.to_string()));
+            } else if let Some(folder) = self.folder() {
+                let file = folder.join("blobs/sha256").join(blob.digest.hex());
+                if file.exists() {
+                    fs::remove_file(file)?;
+                }
             }
         }
         // The CRI plugin names every image by its digest too.
@@ -140,5 +152,6 @@ impl AgingRuntime {
         for name in by_tag.into_iter().chain([by_digest]) {
             self.names.insert(name, image.digest);
         }
+        Ok(())
     }
 }
