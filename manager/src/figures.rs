@@ -1,28 +1,28 @@
-//! The nodes' counters: the latest of each node, and the totals.
+//! The nodes' counters: the latest of each node, and the charts and rates that follow from them.
 //!
-//! A node's counters start at zero with its process. So that restarts and departures do not reduce
-//! the totals, the increments are summed up here since this manager's start; the first report of a
-//! node adds all it has counted by then. A node that returns continues from its last report. Only
-//! nodes that this manager hears are included. [`CounterBoard`] is the pure state; [`NodeCounterTracker`]
-//! gives it the clock and the members.
+//! A node's counters start at zero with its process, so only their increments are used. The charts have those of the nodes that
+//! this manager hears. Requests, errors and uploads also go to [the stored traffic](crate::pulls::traffic_rows), which has every
+//! sum over a period. [`CounterBoard`] is the pure state; [`NodeCounterTracker`] gives it the clock and the members.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_api::pulls::totals::TrafficSums;
 use darner_proto::figures::failed_reads::FailedReads;
 use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
 use darner_proto::id::{HostId, Role};
 use darner_proto::pattern::RegistryPattern;
+use darner_proto::pulls::HOUR_MS;
 use darner_proto::shortcoming::Shortcoming;
+use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::members::Members;
 use crate::membership::{MAX_MIRRORS, MemberKey};
+use crate::pulls::traffic_rows::{NewTraffic, TrafficCounts};
 use crate::time::now;
 
 pub mod history;
@@ -43,8 +43,8 @@ const CLUSTER_STEPS: i64 = 360;
 const PART_STEPS: i64 = 60;
 /// The throughput now is that of the last 10 s: nodes report every 2 to 4 s.
 const RATE_WINDOW_MS: i64 = 10_000;
-/// Maximum number of registries with totals; further ones are left out.
-const MAX_REGISTRIES: usize = 256;
+/// Maximum number of registries that are listed.
+pub(crate) const MAX_REGISTRIES: usize = 256;
 /// How many former nodes are remembered: all of them may return at once.
 const MAX_FORMER_MEMBERS: usize = MAX_MIRRORS;
 
@@ -86,22 +86,13 @@ pub struct NodeCounterTracker {
 #[derive(Debug)]
 pub struct CounterBoard {
     nodes: BTreeMap<MemberKey, CountedNode>,
-    totals: CounterTotals,
-    /// The totals without the first report of each node, as we do not know when that part was
-    /// counted.
-    totals_since_first_report: CounterTotals,
-    /// Members from before this manager's start that have not reported yet.
-    restored: BTreeSet<MemberKey>,
-    /// The part of `totals` from the first reports of such members.
-    totals_before_start: CounterTotals,
+    /// Members whose earlier counts another manager has had, or this one before its start.
+    counted_elsewhere: BTreeSet<MemberKey>,
+    new_traffic: NewTraffic,
+    /// The next point of `series`.
+    charted: [u64; CLUSTER_TOTALS],
     series: History<CLUSTER_TOTALS>,
-    /// The last totals of the history before this manager's start.
-    series_at_start: [u64; CLUSTER_TOTALS],
-    /// Bytes read from each registry.
-    registries: BTreeMap<RegistryPattern, History<1>>,
-    reads: BTreeMap<RegistryPattern, RegistryReads>,
-    /// The latest error of each registry with the node that reported it. It outlasts that node's process.
-    last_errors: BTreeMap<RegistryPattern, (HostId, FailedRead)>,
+    registries: BTreeMap<RegistryPattern, CountedRegistry>,
     /// The shortcomings that members report; those without any are left out.
     shortcomings_by_member: BTreeMap<MemberKey, Vec<Shortcoming>>,
 }
@@ -119,25 +110,14 @@ struct CountedNode {
     gone: Option<i64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CounterTotals {
-    /// Bytes sent to clients.
-    pub served: BytesBySource,
-    pub requests: u64,
-    pub errors: u64,
-    /// Bytes of pieces sent to peers.
-    pub uploaded_bytes: u64,
-    pub upstreams: BTreeMap<RegistryPattern, UpstreamTotals>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct UpstreamTotals {
-    /// Requests sent to it.
-    pub requests: u64,
-    /// Bytes received from it.
-    pub bytes: u64,
-    /// Reads that failed.
-    pub errors: u64,
+#[derive(Debug)]
+struct CountedRegistry {
+    /// The next point of `series`: bytes read from it.
+    charted: u64,
+    series: History<1>,
+    reads: RegistryReads,
+    /// With the node that reported it. It outlasts that node's process.
+    last_error: Option<(HostId, FailedRead)>,
 }
 
 /// The rate limit of a registry, as nodes report it now.
@@ -185,38 +165,72 @@ impl Default for CounterBoard {
     fn default() -> Self {
         Self {
             nodes: BTreeMap::new(),
-            totals: CounterTotals::default(),
-            totals_since_first_report: CounterTotals::default(),
-            restored: BTreeSet::new(),
-            totals_before_start: CounterTotals::default(),
+            counted_elsewhere: BTreeSet::new(),
+            new_traffic: NewTraffic::default(),
+            charted: [0; CLUSTER_TOTALS],
             series: History::new(CLUSTER_STEPS),
-            series_at_start: [0; CLUSTER_TOTALS],
             registries: BTreeMap::new(),
-            reads: BTreeMap::new(),
-            last_errors: BTreeMap::new(),
             shortcomings_by_member: BTreeMap::new(),
         }
     }
 }
 
 impl CounterBoard {
-    pub fn report(&mut self, key: MemberKey, figures: Figures) {
+    /// `hour` is the present, as Unix time in hours.
+    pub fn report(&mut self, hour: u64, key: MemberKey, figures: Figures) {
         let known = self.nodes.remove(&key);
-        let before = known.as_ref().map(|node| &node.figures);
-        self.totals.add(before, &figures);
-        if self.restored.remove(&key) {
-            self.totals_before_start.add(before, &figures);
+        let before = if self.counted_elsewhere.remove(&key) {
+            Some(&figures)
         } else {
-            self.count_reads(&key.id, before, &figures);
+            // Counters restart with each process.
+            let before = known.as_ref().map(|node| &node.figures);
+            before.filter(|before| before.run == figures.run)
+        };
+        // The time of what a first report has counted is not known, so charts leave it out.
+        let is_charted = known.is_some();
+        let increment = |of: fn(&Figures) -> u64| more(before.map(of), of(&figures));
+        let counts = TrafficCounts {
+            requests: increment(|it| it.requests),
+            errors: increment(|it| it.errors),
+            uploaded_bytes: increment(|it| it.uploaded_bytes),
+            ..TrafficCounts::default()
+        };
+        self.new_traffic.add(&key, hour, "", counts);
+        let (mut read, mut requests) = (0, 0);
+        for reported in &figures.upstreams {
+            let before = upstream_of(before, &reported.registry);
+            let increment = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(reported));
+            let counts = TrafficCounts {
+                upstream_requests: increment(|it| it.requests),
+                upstream_errors: increment(|it| it.errors),
+                ..TrafficCounts::default()
+            };
+            let bytes = increment(|it| it.bytes) * u64::from(is_charted);
+            grow(&mut read, bytes);
+            grow(&mut requests, counts.upstream_requests);
+            let mut name = "";
+            if let Some(registry) = self.registry(&reported.registry) {
+                name = reported.registry.as_str();
+                grow(&mut registry.charted, bytes);
+                registry.report(&key.id, before, reported);
+            }
+            self.new_traffic.add(&key, hour, name, counts);
         }
-        self.keep_last_errors(&key.id, &figures);
-        let mut traffic = [0; 3];
-        if let Some(node) = &known {
-            self.totals_since_first_report.add(before, &figures);
-            let mut own = CounterTotals::default();
-            own.add(before, &figures);
-            let more = [own.served.total(), own.uploaded_bytes, own.upstream_bytes()];
-            traffic = std::array::from_fn(|at| node.traffic[at].saturating_add(more[at]));
+        let mut traffic = known.as_ref().map_or([0; 3], |node| node.traffic);
+        if is_charted {
+            let uploaded = counts.uploaded_bytes;
+            let served = increment(|it| it.served.total());
+            grow_each(&mut traffic, [served, uploaded, read]);
+            let added = [
+                increment(|it| it.served.store),
+                increment(|it| it.served.peer),
+                increment(|it| it.served.seed),
+                increment(|it| it.served.upstream),
+                read,
+                requests,
+                uploaded,
+            ];
+            grow_each(&mut self.charted, added);
         }
         let node = CountedNode {
             figures,
@@ -228,48 +242,28 @@ impl CounterBoard {
         self.nodes.insert(key, node);
     }
 
-    /// The saving since this manager started. Earlier counts lack the reads of seeds that have restarted or left.
-    pub fn saving(&self) -> TrafficSums {
-        let (all, earlier) = (&self.totals, &self.totals_before_start);
-        TrafficSums::of_bytes(
-            all.served.total().saturating_sub(earlier.served.total()),
-            all.upstream_bytes()
-                .saturating_sub(earlier.upstream_bytes()),
-        )
+    /// `None` beyond [`MAX_REGISTRIES`].
+    fn registry(&mut self, name: &RegistryPattern) -> Option<&mut CountedRegistry> {
+        if self.registries.len() < MAX_REGISTRIES && !self.registries.contains_key(name) {
+            let registry = CountedRegistry {
+                charted: 0,
+                series: History::new(PART_STEPS),
+                reads: RegistryReads::default(),
+                last_error: None,
+            };
+            self.registries.insert(name.clone(), registry);
+        }
+        self.registries.get_mut(name)
     }
 
-    fn count_reads(&mut self, node: &HostId, before: Option<&Figures>, now: &Figures) {
-        let before = before.filter(|before| before.run == now.run);
-        for reported in &now.upstreams {
-            let registry = &reported.registry;
-            if self.totals.upstreams.contains_key(registry) {
-                let reads = self.reads.entry(registry.clone()).or_default();
-                reads.report(node, upstream_of(before, registry), reported);
-            }
-        }
-    }
-
-    fn keep_last_errors(&mut self, node: &HostId, figures: &Figures) {
-        for UpstreamFigures {
-            registry,
-            last_error,
-            ..
-        } in &figures.upstreams
-        {
-            let known = self.last_error(registry).map(|(_, known)| known.at_ms);
-            if let Some(error) = last_error
-                && known < Some(error.at_ms)
-                && self.totals.upstreams.contains_key(registry)
-            {
-                let latest = (node.clone(), error.clone());
-                self.last_errors.insert(registry.clone(), latest);
-            }
-        }
+    /// The registries that nodes have reported to this manager.
+    pub fn registries(&self) -> impl Iterator<Item = &RegistryPattern> {
+        self.registries.keys()
     }
 
     /// The latest error of a registry, and the node that reported it.
     pub fn last_error(&self, registry: &RegistryPattern) -> Option<&(HostId, FailedRead)> {
-        self.last_errors.get(registry)
+        self.registries.get(registry)?.last_error.as_ref()
     }
 
     /// Notes that a member shuts down.
@@ -317,40 +311,22 @@ impl CounterBoard {
             node.series.push(now, node.traffic);
         }
         self.shortcomings_by_member.retain(|key, _| is_member(key));
+        if self.counted_elsewhere.len() > MAX_FORMER_MEMBERS {
+            self.counted_elsewhere.retain(&is_member);
+        }
         for forgotten in self.former_members().into_iter().skip(MAX_FORMER_MEMBERS) {
             self.nodes.remove(&forgotten.key);
         }
-        let BytesBySource {
-            store,
-            peer,
-            seed,
-            upstream,
-        } = self.totals_since_first_report.served;
-        let read = [
-            self.totals_since_first_report.upstream_bytes(),
-            self.totals_since_first_report.upstream_requests(),
-        ];
-        let uploaded = self.totals_since_first_report.uploaded_bytes;
-        let added = [store, peer, seed, upstream, read[0], read[1], uploaded];
-        let point = std::array::from_fn(|at| self.series_at_start[at].saturating_add(added[at]));
-        self.series.push(now, point);
-        for (registry, totals) in &self.totals_since_first_report.upstreams {
-            let history = self.registries.entry(registry.clone());
-            let history = history.or_insert_with(|| History::new(PART_STEPS));
-            history.push(now, [totals.bytes]);
-        }
-        for reads in self.reads.values_mut() {
-            reads.step(now.unsigned_abs());
+        self.series.push(now, self.charted);
+        for registry in self.registries.values_mut() {
+            registry.series.push(now, [registry.charted]);
+            registry.reads.step(now.unsigned_abs());
         }
     }
 
     /// The last report of a node.
     pub fn node(&self, key: &MemberKey) -> Option<&Figures> {
         self.nodes.get(key).map(|node| &node.figures)
-    }
-
-    pub fn totals(&self) -> &CounterTotals {
-        &self.totals
     }
 
     /// The current state of all nodes together.
@@ -382,7 +358,7 @@ impl CounterBoard {
     pub fn quotas(&self) -> BTreeMap<RegistryPattern, UpstreamQuota> {
         let mut quotas: BTreeMap<RegistryPattern, UpstreamQuota> = BTreeMap::new();
         for reported in self.members().flat_map(|node| &node.upstreams) {
-            if !self.totals.upstreams.contains_key(&reported.registry) {
+            if !self.registries.contains_key(&reported.registry) {
                 continue;
             }
             let quota = quotas.entry(reported.registry.clone()).or_default();
@@ -400,7 +376,7 @@ impl CounterBoard {
 
     /// Reads from a registry that failed since the last one that succeeded, if they are many.
     pub fn failed_reads(&self, registry: &RegistryPattern) -> Option<FailedReads> {
-        Some(self.reads.get(registry)?.failed).filter(FailedReads::is_failing)
+        Some(self.registries.get(registry)?.reads.failed).filter(FailedReads::is_failing)
     }
 
     /// The cluster's history, oldest first: the [`ClusterTraffic`] since the first report of each node.
@@ -421,8 +397,8 @@ impl CounterBoard {
 
     /// A registry's history: bytes read from it.
     pub fn registry_history(&self, registry: &RegistryPattern, span: ChartSpan) -> Vec<Point<1>> {
-        let history = self.registries.get(registry);
-        history.map_or_else(Vec::new, |history| history.points(span).collect())
+        let registry = self.registries.get(registry);
+        registry.map_or_else(Vec::new, |it| it.series.points(span).collect())
     }
 
     /// Former members, the most recent first.
@@ -459,50 +435,16 @@ impl CounterBoard {
     }
 }
 
-impl CounterTotals {
-    /// Bytes received from all registries.
-    pub fn upstream_bytes(&self) -> u64 {
-        self.upstreams.values().map(|upstream| upstream.bytes).sum()
-    }
-
-    /// Requests sent to all registries.
-    pub fn upstream_requests(&self) -> u64 {
-        let upstreams = self.upstreams.values();
-        upstreams.map(|upstream| upstream.requests).sum()
-    }
-
-    fn add(&mut self, before: Option<&Figures>, now: &Figures) {
-        // Counters restart with each process.
-        let before = before.filter(|before| before.run == now.run);
-        let increment = |of: fn(&Figures) -> u64| more(before.map(of), of(now));
-        grow(&mut self.served.store, increment(|node| node.served.store));
-        grow(&mut self.served.peer, increment(|node| node.served.peer));
-        grow(&mut self.served.seed, increment(|node| node.served.seed));
-        grow(
-            &mut self.served.upstream,
-            increment(|node| node.served.upstream),
-        );
-        grow(&mut self.requests, increment(|node| node.requests));
-        grow(&mut self.errors, increment(|node| node.errors));
-        grow(
-            &mut self.uploaded_bytes,
-            increment(|node| node.uploaded_bytes),
-        );
-        for reported in &now.upstreams {
-            self.add_upstream(upstream_of(before, &reported.registry), reported);
+impl CountedRegistry {
+    /// `before` is the previous report of the same process.
+    fn report(&mut self, node: &HostId, before: Option<&UpstreamFigures>, now: &UpstreamFigures) {
+        self.reads.report(node, before, now);
+        let known_ms = self.last_error.as_ref().map(|(_, known)| known.at_ms);
+        if let Some(error) = &now.last_error
+            && known_ms < Some(error.at_ms)
+        {
+            self.last_error = Some((node.clone(), error.clone()));
         }
-    }
-
-    fn add_upstream(&mut self, before: Option<&UpstreamFigures>, now: &UpstreamFigures) {
-        let is_full = self.upstreams.len() >= MAX_REGISTRIES;
-        if is_full && !self.upstreams.contains_key(&now.registry) {
-            return;
-        }
-        let upstream = self.upstreams.entry(now.registry.clone()).or_default();
-        let increment = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(now));
-        grow(&mut upstream.requests, increment(|one| one.requests));
-        grow(&mut upstream.bytes, increment(|one| one.bytes));
-        grow(&mut upstream.errors, increment(|one| one.errors));
     }
 }
 
@@ -510,12 +452,17 @@ impl NodeCounterTracker {
     /// `restored` are the members in the database at the start.
     pub fn new(restored: BTreeSet<MemberKey>) -> Self {
         let tracker = Self::default();
-        tracker.board.lock().restored = restored;
+        tracker.board.lock().counted_elsewhere = restored;
         tracker
     }
 
     pub fn report(&self, key: MemberKey, figures: Figures) {
-        self.board.lock().report(key, figures);
+        self.board.lock().report(now_ms() / HOUR_MS, key, figures);
+    }
+
+    /// What the counters have gained since the last call.
+    pub(crate) fn take_new_traffic(&self) -> NewTraffic {
+        std::mem::take(&mut self.board.lock().new_traffic)
     }
 
     /// Replaces the shortcomings that a member reports.
@@ -548,7 +495,10 @@ impl NodeCounterTracker {
     /// Notes members that have left, and adds to the history.
     pub fn step(&self, now: i64, members: &Members) {
         let present = members.keys();
-        self.board.lock().step(now, |key| present.contains(key));
+        let mut elsewhere = members.with_state(|it| it.nodes_elsewhere());
+        let mut board = self.board.lock();
+        board.counted_elsewhere.append(&mut elsewhere);
+        board.step(now, |key| present.contains(key));
     }
 }
 
@@ -569,6 +519,12 @@ fn more(before: Option<u64>, now: u64) -> u64 {
 
 fn grow(total: &mut u64, by: u64) {
     *total = total.saturating_add(by);
+}
+
+fn grow_each<const N: usize>(totals: &mut [u64; N], by: [u64; N]) {
+    for (total, by) in totals.iter_mut().zip(by) {
+        grow(total, by);
+    }
 }
 
 fn min_of(one: Option<u64>, other: Option<u64>) -> Option<u64> {
@@ -608,27 +564,12 @@ mod tests {
     }
 
     #[test]
-    fn totals_only_grow_whatever_nodes_do() {
+    fn a_node_that_leaves_is_a_former_member_until_it_returns() {
         let mut board = CounterBoard::default();
-        board.report(key("a"), reported_figures(10, 5, Some(40)));
-        board.report(key("a"), reported_figures(12, 6, Some(30)));
-        board.report(key("b"), reported_figures(100, 50, None));
-        assert_eq!(board.totals().served.store, 112);
-        assert_eq!(board.totals().upstream_bytes(), 56);
-        // Its process restarted.
-        let restarted = Figures {
-            run: 2,
-            ..reported_figures(20, 1, Some(20))
-        };
-        board.report(key("a"), restarted);
-        assert_eq!(board.totals().served.store, 132);
+        board.report(0, key("a"), reported_figures(10, 5, Some(40)));
+        board.report(0, key("b"), reported_figures(100, 50, None));
         assert_eq!(board.gauges().running, 2);
         board.step(7, |of| *of == key("b"));
-        assert_eq!(
-            board.totals().served.store,
-            132,
-            "a departure does not reduce the totals"
-        );
         assert_eq!(board.gauges().nodes, 1);
         let gone: Vec<_> = board
             .former_members()
@@ -636,7 +577,7 @@ mod tests {
             .map(|gone| gone.key)
             .collect();
         assert_eq!(gone, [key("a")]);
-        board.report(key("a"), reported_figures(1, 1, None));
+        board.report(0, key("a"), reported_figures(1, 1, None));
         assert_eq!(board.former_members().len(), 0, "it is back");
     }
 
@@ -647,7 +588,7 @@ mod tests {
             role: Role::Scheduler,
             ..key("a")
         };
-        board.report(scheduler.clone(), reported_figures(0, 0, None));
+        board.report(0, scheduler.clone(), reported_figures(0, 0, None));
         assert!(board.node(&scheduler).is_some());
         assert_eq!(Vec::from_iter(board.versions().into_values()), [1]);
         assert_eq!(board.gauges().nodes, 0);
@@ -657,12 +598,11 @@ mod tests {
     fn a_returning_node_is_not_counted_twice_and_first_reports_do_not_affect_rates() {
         let mut board = CounterBoard::default();
         board.step(0, |_| true);
-        board.report(key("a"), reported_figures(1000, 100, None));
+        board.report(0, key("a"), reported_figures(1000, 100, None));
         board.step(5000, |_| false);
         assert_eq!(board.gauges().nodes, 0);
-        board.report(key("a"), reported_figures(1003, 100, None));
+        board.report(0, key("a"), reported_figures(1003, 100, None));
         board.step(10_000, |_| true);
-        assert_eq!(board.totals().served.store, 1003);
         let series = board.history(ChartSpan::HalfHour);
         let series: Vec<_> = series.iter().map(|(_, totals)| totals[0]).collect();
         assert_eq!(series, [0, 0, 3]);
@@ -671,9 +611,9 @@ mod tests {
     #[test]
     fn the_lowest_remaining_quota_of_a_registry_is_shown() {
         let mut board = CounterBoard::default();
-        board.report(key("a"), reported_figures(0, 0, Some(40)));
-        board.report(key("b"), reported_figures(0, 0, Some(7)));
-        board.report(key("c"), reported_figures(0, 0, None));
+        board.report(0, key("a"), reported_figures(0, 0, Some(40)));
+        board.report(0, key("b"), reported_figures(0, 0, Some(7)));
+        board.report(0, key("c"), reported_figures(0, 0, None));
         let quota = board.quotas()[&"docker.io".parse().unwrap()];
         assert_eq!((quota.nodes, quota.remaining), (3, Some(7)));
         assert_eq!(quota.resets_at, Some(1007));
@@ -686,7 +626,7 @@ mod tests {
             let mut figures = reported_figures(0, 0, None);
             let message = format!("error of {node}");
             figures.upstreams[0].last_error = at_ms.map(|at_ms| FailedRead { message, at_ms });
-            board.report(key(node), figures);
+            board.report(0, key(node), figures);
         }
         board.step(1, |_| false);
         let (node, error) = board.last_error(&"docker.io".parse().unwrap()).unwrap();
@@ -701,7 +641,7 @@ mod tests {
             let upstream = &mut figures.upstreams[0];
             (upstream.requests, upstream.failed_requests) = (3 * reads, 3 * reads);
             (upstream.errors, upstream.errors_in_a_row) = (reads, reads);
-            board.report(key("a"), figures);
+            board.report(0, key("a"), figures);
             board.step(0, |_| true);
         }
         assert!(board.failed_reads(&"docker.io".parse().unwrap()).is_some());
@@ -729,18 +669,6 @@ mod tests {
     }
 
     #[test]
-    fn the_saving_leaves_out_what_nodes_served_before_the_start() {
-        let counters = NodeCounterTracker::new([key("old")].into());
-        counters.report(key("old"), reported_figures(900, 0, None));
-        counters.report(key("new"), reported_figures(100, 100, None));
-        counters.report(key("old"), reported_figures(1000, 0, None));
-        assert_eq!(
-            counters.with_state(CounterBoard::saving),
-            TrafficSums::of_bytes(200, 100)
-        );
-    }
-
-    #[test]
     fn a_registry_fails_when_no_read_succeeds() {
         let mut board = CounterBoard::default();
         let registry = "docker.io".parse().unwrap();
@@ -753,7 +681,7 @@ mod tests {
                 upstream.errors,
                 upstream.errors_in_a_row,
             ) = (successes, errors, errors_in_a_row);
-            board.report(key("a"), figures);
+            board.report(0, key("a"), figures);
             at += 5000;
             board.step(at, |_| true);
             board.failed_reads(&registry)
@@ -772,14 +700,14 @@ mod tests {
     fn a_node_that_shuts_down_cleanly_has_not_failed() {
         let mut board = CounterBoard::default();
         for node in ["a", "b"] {
-            board.report(key(node), reported_figures(1, 0, None));
+            board.report(0, key(node), reported_figures(1, 0, None));
         }
         board.mark_stopped(&key("a"));
         board.step(7, |_| false);
         let gone = board.former_members().into_iter();
         let gone: Vec<_> = gone.map(|gone| (gone.key, gone.stopped)).collect();
         assert_eq!(gone, [(key("a"), true), (key("b"), false)]);
-        board.report(key("a"), reported_figures(2, 0, None));
+        board.report(0, key("a"), reported_figures(2, 0, None));
         board.step(8, |of| *of != key("a"));
         assert!(board.former_members().iter().all(|gone| !gone.stopped));
     }
@@ -787,15 +715,15 @@ mod tests {
     #[test]
     fn a_nodes_history_goes_on_when_its_process_restarts() {
         let mut board = CounterBoard::default();
-        board.report(key("a"), reported_figures(100, 10, None));
+        board.report(0, key("a"), reported_figures(100, 10, None));
         board.step(0, |_| true);
-        board.report(key("a"), reported_figures(130, 10, None));
+        board.report(0, key("a"), reported_figures(130, 10, None));
         board.step(5000, |_| true);
         let restarted = Figures {
             run: 2,
             ..reported_figures(7, 1, None)
         };
-        board.report(key("a"), restarted);
+        board.report(0, key("a"), restarted);
         board.step(10_000, |_| true);
         let series = board.node_history(&key("a"), ChartSpan::HalfHour);
         let served: Vec<_> = series

@@ -4,9 +4,11 @@
 //! until it gets a reply, and gets one only after the commit. The same transaction stores the report's number, so a
 //! repeated report changes nothing.
 //!
-//! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`, `total_rows` and
-//! `disk_rows` each bound their table. `wait_writer` adds how long pods waited.
+//! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`, `total_rows`,
+//! `traffic_rows` and `disk_rows` each bound their table. `wait_writer` adds how long pods waited.
 //! [`darner_api::pulls`] turns their rows into responses.
+
+use std::time::Duration;
 
 use darner_api::pulls::query::{PullFilter, TotalsPeriod};
 use darner_api::pulls::totals::{BypassList, Savings, TotalKind};
@@ -23,25 +25,30 @@ use crate::images::{ImageCatalogHandle, Visibility};
 use crate::membership::MemberKey;
 
 mod disk_rows;
+mod interrupted;
 pub(crate) mod metrics;
 pub(crate) mod progress;
 mod record_rows;
 #[cfg(test)]
 pub(crate) mod tests;
 mod total_rows;
+pub(crate) mod traffic_rows;
 mod wait_rows;
 pub(crate) mod wait_writer;
 pub(crate) mod writer;
 
 pub use record_rows::MAX_RECORD_BYTES;
 pub use total_rows::MAX_REPOSITORIES;
+use traffic_rows::{TrafficScope, WeekTraffic};
 pub use wait_rows::MAX_WAITS;
 pub use writer::MAX_QUEUED_BYTES;
 
 /// More than the ring of running pulls holds of usual records.
 const MAX_RUNNING: usize = 20_000;
+/// The longest that the cluster's health waits for its traffic.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads what nodes have reported. Each method fails only if the database cannot be read.
+/// Reads what nodes have reported. A method fails only if the database cannot be read.
 #[derive(Debug, Clone)]
 pub struct PullHistory {
     database: ManagerDatabase,
@@ -163,6 +170,19 @@ impl PullHistory {
             by_name,
             limit,
         ))
+    }
+
+    /// Empty while the database fails, since the pages with these figures must still show the cluster's health.
+    pub(crate) async fn week(&self, scope: TrafficScope<'_>) -> WeekTraffic {
+        let read = async {
+            let mut connection = self.database.read().await?;
+            let week = traffic_rows::week(&mut connection, scope, now_ms()).await;
+            week.map_err(|error| self.database.failed(error))
+        };
+        match tokio::time::timeout(TRAFFIC_TIMEOUT, read).await {
+            Ok(Ok(week)) => week,
+            _ => WeekTraffic::empty(now_ms()),
+        }
     }
 
     /// The waits of pods in a period, with the `limit` repositories that they waited longest for.

@@ -233,10 +233,14 @@ impl ManagerInstance {
                 identity,
                 authority,
                 jobs,
+                pulls_writer: PullReportWriter::new(
+                    database.clone(),
+                    counters.clone(),
+                    pull_metrics,
+                ),
                 counters,
                 images,
                 removals,
-                pulls_writer: PullReportWriter::new(database.clone(), pull_metrics),
                 members_writer: MembersWriter::new(
                     database,
                     stored_members,

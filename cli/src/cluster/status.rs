@@ -242,9 +242,10 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
         for line in open_repositories(overview) {
             print_line(&line);
         }
-        let is_unused = overview.requests == 0 && sites(overview).is_none();
+        let is_unused =
+            overview.requests == 0 && sums.served_bytes == 0 && sites(overview).is_none();
         if is_healthy && is_unused && terminal::size().is_some() {
-            print_line("No client has pulled through a mirror yet.");
+            print_line("No client has pulled through a mirror in the last week.");
             print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
         }
     }

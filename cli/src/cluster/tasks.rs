@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use darner_api::overview::Overview;
-use darner_api::pulls::views::count_text;
+use darner_api::pulls::views::{count_text, utc_text};
 use darner_api::tasks::{ShownTask, TaskKind, TaskList, TaskNode, TaskQuery, TaskSummary};
 use serde_json::json;
 
@@ -224,9 +224,11 @@ fn summary(overview: &WithJson<Overview>, tasks: Option<u64>, is_terminal: bool)
         .flatten();
     let served: u64 = sources.filter_map(|(_, bytes)| bytes.as_u64()).sum();
     let members = |count: usize, role| count_text(count as u64, role);
+    let since =
+        (overview.since_ms > 0).then(|| format!(" since {} UTC", utc_text(overview.since_ms)));
     let running = tasks.map(|count| format!("; {} running", count_text(count, "task")));
     format!(
-        "{}, {}, {}{}{}{} sent to clients, {} read from registries\n",
+        "{}, {}, {}{}{}{} sent to clients, {} read from registries{}\n",
         members(overview.mirrors, "mirror"),
         members(overview.seeds, "seed"),
         members(overview.schedulers, "scheduler"),
@@ -234,6 +236,7 @@ fn summary(overview: &WithJson<Overview>, tasks: Option<u64>, is_terminal: bool)
         if is_terminal { "\n" } else { "; " },
         cells::bytes(served),
         cells::bytes(overview.upstream_bytes),
+        since.unwrap_or_default(),
     )
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::members::counted_nodes;
 use crate::sites::SiteSums;
 
-/// An overview of the cluster. Sums are over the nodes that this manager has heard, each since its own start.
+/// An overview of the cluster. Its sums cover the last week, and its bytes are those of the savings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Overview {
@@ -36,7 +36,12 @@ pub struct Overview {
     pub unscheduled: Vec<String>,
     /// Nodes that have reported their counters to this manager.
     pub reporting: usize,
-    /// Bytes sent to clients.
+    /// The start of the sums, Unix time in ms: the first hour with traffic in the last week. While the database fails, it is
+    /// the present, and the sums are 0.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schema(required))]
+    pub since_ms: u64,
+    /// Bytes of layers and files sent to clients.
     pub served_bytes: ServedBytes,
     /// Requests of clients.
     pub requests: u64,
@@ -46,9 +51,9 @@ pub struct Overview {
     pub uploaded_bytes: u64,
     /// Requests sent to registries.
     pub upstream_requests: u64,
-    /// Bytes received from registries.
+    /// Bytes of layers and files received from registries.
     pub upstream_bytes: u64,
-    /// Bytes that clients got since this manager started, less those read from registries; at least 0.
+    /// Bytes that clients got, less those read from registries; at least 0.
     pub saved_bytes: u64,
     /// The part that was saved, 0 to 1; null before anything was served.
     pub hit_ratio: Option<f64>,
@@ -121,7 +126,7 @@ pub struct HealthProblem {
     pub page: Option<String>,
 }
 
-/// Bytes sent to clients, by the source of the first byte of each response.
+/// Bytes sent to clients, by their source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ServedBytes {

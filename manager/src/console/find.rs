@@ -11,12 +11,13 @@ use serde::Deserialize;
 use super::layout::{ConsolePage, PageVisit, see_other};
 use super::search::link;
 use super::table::ConsoleTable;
-use super::{images, pulls, tasks, text, upstreams};
+use super::{images, pulls, tasks, text};
 use crate::api::extract::Query;
 use crate::images::DigestPrefix;
 use crate::operations::page::Page;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
+use crate::pulls::traffic_rows::FILE_HOSTS;
 
 /// Results of each kind.
 const RESULTS: usize = 10;
@@ -123,9 +124,7 @@ async fn named_rows(
         (
             "registry",
             "/upstreams",
-            registries
-                .filter(|it| it != upstreams::FILE_HOSTS)
-                .collect(),
+            registries.filter(|it| it != FILE_HOSTS).collect(),
         ),
         (
             "cluster",

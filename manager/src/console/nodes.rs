@@ -23,6 +23,7 @@ use crate::operations::join::RevokedNode;
 use crate::operations::overview::{NodeCounters, NodeDetails, PastSpan};
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
+use crate::pulls::traffic_rows::{TrafficScope, WeekTraffic};
 
 const FILTERS: &[Filter] = &[
     Filter::text("id", "Id starts with", ""),
@@ -40,7 +41,8 @@ pub(super) async fn list(
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let table = node_table();
-            let nodes = listing.page(&table, all_rows(&api, &visit, &listing).await?)?;
+            let week = api.pulls.week(TrafficScope::Nodes).await;
+            let nodes = listing.page(&table, all_rows(&api, &visit, &listing, &week).await?)?;
             let empty = if listing.is_filtered() {
                 html! { "No node matches these filters. " a href="/nodes" { "Show all" } }
             } else {
@@ -52,7 +54,7 @@ pub(super) async fn list(
                 filters: listing.filters(FILTERS),
                 main: html! {
                     (listing.draw(&table, &nodes, &empty))
-                    p.note { "Each node counts its traffic since its start. " a href="/savings" { "Savings" } " has that of any period." }
+                    (text::traffic_period(week.since_ms))
                 },
                 forms: revoke_form(&visit),
             })
@@ -65,6 +67,7 @@ async fn all_rows(
     api: &Api,
     visit: &PageVisit,
     listing: &ListQuery<NodeQuery>,
+    week: &WeekTraffic,
 ) -> Result<Vec<NodeDetails>, Problem> {
     let read = |query| async { operations::members::nodes(api, visit.authorized()?, query).await };
     let mut all = schedulers(api, visit, &listing.query).await?;
@@ -72,9 +75,7 @@ async fn all_rows(
     all.sort_by_key(|member| member.state);
     Ok(api.counters.with_state(|board| {
         let rows = all.into_iter().map(|member| NodeDetails {
-            counted: key(&member)
-                .and_then(|key| board.node(&key))
-                .map(NodeCounters::from),
+            counted: key(&member).and_then(|key| NodeCounters::new(&key, board, week)),
             member,
         });
         rows.collect()
@@ -246,6 +247,7 @@ fn counters(
             ("Read from registries", text::bytes(counted.upstream_bytes), count_text(counted.upstream_requests, "request")),
             ("Tasks running", text::number(counted.running), String::new()),
         ]))
+        (text::traffic_period(counted.since_ms))
         (overview::throughput(&format!("/nodes/{id}"), span, history))
         (overview::served("Sources of the bytes sent to clients", counted.served_bytes))
         (layout::usage_meter("Store", counted.held_bytes, counted.capacity_bytes))

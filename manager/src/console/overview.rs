@@ -82,7 +82,6 @@ impl PullDigest {
             recent: pulls::latest(api, visit, None, PULLS).await?,
             bypasses: operations::pulls::bypasses(api, visit.authorized()?, week()).await?,
             outage: OutagePulls::read(api, visit).await?,
-            // After the totals, so that a pull that ends meanwhile does not count twice.
             swarm: SwarmActivity::read(api, visit, before.map(|it| &it.swarm)).await?,
             read_at: Instant::now(),
         })
@@ -107,7 +106,7 @@ pub(super) async fn show(
                 before => PullDigest::read(&api, &visit, before.as_ref()).await?,
             };
             let pulled = &*last.insert(pulled);
-            let saving = pulled.saving.plus(pulled.swarm.uncounted);
+            let saving = pulled.saving;
             let now = operations::overview::overview(&api, visit.authorized()?).await?;
             let wanted = TaskQuery {
                 limit: Some(1),

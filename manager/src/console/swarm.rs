@@ -11,7 +11,6 @@ mod tests;
 use std::collections::BTreeSet;
 
 use darner_api::pulls::query::PullFilter;
-use darner_api::pulls::totals::TrafficSums;
 use darner_proto::id::Role;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{HOUR_MS, PullOutcome, display_name};
@@ -20,7 +19,6 @@ use maud::Markup;
 use super::layout::PageVisit;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
-use crate::pulls::progress::uncounted_traffic;
 use model::{NodePlaces, SwarmRollout, UpstreamReading};
 
 /// The most records that one query for the overview reads.
@@ -32,8 +30,6 @@ const MAX_LENGTH_MS: u64 = 6 * HOUR_MS;
 
 #[derive(Debug, Default)]
 pub(super) struct SwarmActivity {
-    /// What running pulls add to the savings.
-    pub(super) uncounted: TrafficSums,
     rollout: Option<SwarmRollout>,
     reading: UpstreamReading,
 }
@@ -76,7 +72,6 @@ impl SwarmActivity {
         );
         let before = before.and_then(|it| it.rollout.as_ref());
         Ok(Self {
-            uncounted: uncounted_traffic(&running),
             reading: reading(api, &key.0, is_private).await,
             rollout: SwarmRollout::new(&key, &pulls, &places(api), before)
                 .map(|it| it.after_dropping(dropped_ms)),

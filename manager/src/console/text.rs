@@ -90,6 +90,12 @@ pub(super) fn breakable(name: &str) -> Markup {
     html! { @for part in name.split_inclusive('/') { (part) wbr; } }
 }
 
+/// The note that names the period of a page's traffic.
+pub(super) fn traffic_period(since_ms: u64) -> Markup {
+    let since = darner_api::pulls::views::utc_text(since_ms);
+    html! { p.note { "Traffic since " (since) " UTC. " a href="/savings" { "Savings" } " has the same bytes for any period." } }
+}
+
 /// A digest shortened to the first characters.
 pub(super) fn short(digest: &str) -> &str {
     digest.get(..19).unwrap_or(digest)

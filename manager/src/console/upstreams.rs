@@ -13,11 +13,10 @@ use super::{overview as first_page, text};
 use crate::operations::overview::{PastSpan, UpstreamInfo};
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
+use crate::pulls::traffic_rows::FILE_HOSTS;
 
 /// Registries with a chart: those with the most bytes.
 const CHARTS: usize = 12;
-/// Nodes report all hosts of plain files under this name.
-pub(super) const FILE_HOSTS: &str = "files";
 
 #[derive(Debug, Clone, serde::Deserialize)]
 pub(super) struct RegistriesQuery {
@@ -31,12 +30,12 @@ pub(super) async fn show(
 ) -> Response {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
-            let upstreams = operations::overview::upstreams(&api, visit.authorized()?).await?.items;
-            let (sums, upstreams): (Vec<_>, Vec<_>) = upstreams.into_iter().partition(is_sum);
+            let list = operations::overview::upstreams(&api, visit.authorized()?).await?;
+            let (sums, upstreams): (Vec<_>, Vec<_>) = list.items.into_iter().partition(is_sum);
             let table = registry_table();
             let page = listing.page(&table, upstreams.clone())?;
             let empty = html! {
-                "No registry has answered a node since this manager started. Pull an image through a mirror, or "
+                "No registry has answered a node in the last week. Pull an image through a mirror, or "
                 a href="/new/job" { "preheat one" } "."
             };
             Ok(ConsolePage {
@@ -44,7 +43,7 @@ pub(super) async fn show(
                 actions: html! { @if visit.may(operations::clusters::replace) { (secondary_action("/clusters/default", "Configure registries")) } },
                 main: html! {
                     (listing.draw(&table, &page, &empty))
-                    p.note { "Each node counts since its start, manifests and tokens included. " a href="/savings" { "Savings" } " has the layers of any period." }
+                    (text::traffic_period(list.since_ms))
                     @if !upstreams.is_empty() { (charts(&api, upstreams, listing.query.span)) }
                     @for sum in &sums { (summed_hosts(sum)) }
                 },

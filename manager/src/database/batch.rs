@@ -11,7 +11,7 @@ const MAX_ROWS: usize = 32;
 /// Runs `sql` with `(…), (…)` for `rows` in the place of its `?`, and returns what it yields.
 pub(crate) async fn for_rows(
     connection: &mut AnyConnection,
-    sql: &'static str,
+    sql: &str,
     mut rows: Vec<Vec<SqlValue>>,
 ) -> Result<Vec<AnyRow>, sqlx::Error> {
     let mut found = Vec::new();

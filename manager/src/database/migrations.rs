@@ -11,6 +11,14 @@ use sqlx::migrate::{Migration, MigrationType, Migrator};
 
 /// The migrations of one directory below `manager/migrations`.
 macro_rules! embedded {
+    (additions $directory:literal) => {
+        additions(embedded!($directory:
+            1 "0001_pod_waits",
+            2 "0002_unpacking",
+            3 "0003_rules_without_passwords",
+            4 "0004_traffic",
+        ))
+    };
     ($directory:literal) => {
         embedded!($directory:
             1 "0001_membership",
@@ -52,15 +60,11 @@ pub(super) fn postgres() -> Migrator {
 }
 
 pub(super) fn sqlite_additions() -> Migrator {
-    additions(
-        embedded!("additions/sqlite": 1 "0001_pod_waits", 2 "0002_unpacking", 3 "0003_rules_without_passwords",),
-    )
+    embedded!(additions "additions/sqlite")
 }
 
 pub(super) fn postgres_additions() -> Migrator {
-    additions(
-        embedded!("additions/postgres": 1 "0001_pod_waits", 2 "0002_unpacking", 3 "0003_rules_without_passwords",),
-    )
+    embedded!(additions "additions/postgres")
 }
 
 fn additions(mut migrator: Migrator) -> Migrator {

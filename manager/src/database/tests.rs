@@ -368,7 +368,12 @@ async fn a_database_of_0_4_0_gets_the_additions_and_can_be_rolled_back() {
         write(&database, &members).await;
         let before = stored(&database).await;
         let mut tx = database.begin().await.unwrap();
-        for sql in ["DROP TABLE pod_wait", "DROP TABLE _darner_additions"] {
+        for sql in [
+            "DROP TABLE pod_wait",
+            "DROP TABLE traffic_total",
+            "DROP TABLE interrupted_pull",
+            "DROP TABLE _darner_additions",
+        ] {
             sqlx::query(sql).execute(&mut *tx).await.unwrap();
         }
         tx.commit(&database).await.unwrap();

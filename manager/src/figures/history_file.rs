@@ -56,12 +56,12 @@ impl HistoryFile {
         let mut board = counters.board.lock();
         for (at, totals) in points {
             board.series.push(at, totals);
-            board.series_at_start = totals;
+            board.charted = totals;
         }
         Some(Self {
             path,
             counters: counters.clone(),
-            written: board.series_at_start,
+            written: board.charted,
         })
     }
 
@@ -116,11 +116,7 @@ mod tests {
             for now in [10_000, 15_000] {
                 let counters = NodeCounterTracker::default();
                 let mut file = HistoryFile::restore(dir.path(), &counters, now).unwrap();
-                counters
-                    .board
-                    .lock()
-                    .totals_since_first_report
-                    .uploaded_bytes = 3;
+                counters.board.lock().charted[6] += 3;
                 counters.board.lock().step(now, |_| true);
                 file.write().await;
                 history = counters.with_state(|board| board.history(ChartSpan::HalfHour));

@@ -200,7 +200,7 @@ fn has_gossip(api: &Api, facts: &HealthFacts) -> bool {
 /// Whether nodes serve held images, or fail to read a registry.
 pub(crate) fn is_in_outage(api: &Api) -> bool {
     api.counters.with_state(|board| {
-        let mut registries = board.totals().upstreams.keys();
+        let mut registries = board.registries();
         let mut parts = board.shortcomings_by_kind().into_keys();
         registries.any(|it| board.failed_reads(it).is_some())
             || parts.any(|it| OUTAGE_PARTS.contains(&it.part.as_str()))
@@ -352,7 +352,7 @@ fn registry_problems(board: &CounterBoard, has_seeds: bool, now: i64) -> Vec<Fin
     let quotas = board.quotas();
     let now = u64::try_from(now).unwrap_or(0) / 1000;
     let mut problems = Vec::new();
-    for registry in board.totals().upstreams.keys() {
+    for registry in board.registries() {
         let quota = quotas.get(registry).copied().unwrap_or_default();
         let what = if let Some(failed) = board.failed_reads(registry) {
             let what = format!("{registry}: {failed}");

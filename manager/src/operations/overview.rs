@@ -1,12 +1,15 @@
-//! An overview of the cluster, and its registries, from the nodes' counters.
+//! An overview of the cluster, and its registries and nodes: their present state from the nodes' counters, and the last week's traffic.
+
+use std::collections::BTreeSet;
 
 use axum::response::Response;
 use darner_api::members::MemberInfo;
 use darner_api::overview::{
     ClusterHealth, FormerNode, OpenRepository, Overview, RunningVersion, ServedBytes,
 };
-use darner_proto::figures::Figures;
+use darner_api::pulls::totals::TrafficSums;
 use darner_proto::id::{HostId, Role};
+use darner_proto::pattern::RegistryPattern;
 use darner_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +24,7 @@ use crate::figures::history::{ChartSpan, Point};
 use crate::figures::{CLUSTER_TOTALS, ClusterTraffic, CounterBoard};
 use crate::images::Visibility;
 use crate::membership::MemberKey;
+use crate::pulls::traffic_rows::{TrafficScope, WeekTraffic};
 
 /// Maximum number of former nodes in the overview.
 const MAX_FORMER_MEMBERS: usize = 100;
@@ -89,7 +93,7 @@ pub(crate) struct UpstreamInfo {
     pub(crate) nodes: usize,
     /// Requests sent to it.
     pub(crate) requests: u64,
-    /// Bytes received from it.
+    /// Bytes of layers and files received from it.
     pub(crate) bytes: u64,
     /// Reads that failed.
     pub(crate) errors: u64,
@@ -135,6 +139,8 @@ pub(crate) struct FailingReads {
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Upstreams))]
 pub(crate) struct UpstreamList {
+    /// The start of the sums, Unix time in ms: the first hour with traffic in the last week.
+    pub(crate) since_ms: u64,
     /// The registries by name.
     pub(crate) items: Vec<UpstreamInfo>,
 }
@@ -149,11 +155,13 @@ pub(crate) struct NodeDetails {
     pub(crate) counted: Option<NodeCounters>,
 }
 
-/// A node's counters since its process started.
+/// A node's traffic, and its present state.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Counted))]
 pub(crate) struct NodeCounters {
-    /// Bytes sent to clients.
+    /// The start of the sums, Unix time in ms: the first day (UTC) with traffic in the last week.
+    pub(crate) since_ms: u64,
+    /// Bytes of layers and files sent to clients.
     pub(crate) served_bytes: ServedBytes,
     /// Requests of clients.
     pub(crate) requests: u64,
@@ -171,7 +179,7 @@ pub(crate) struct NodeCounters {
     pub(crate) capacity_bytes: u64,
     /// Requests sent to registries.
     pub(crate) upstream_requests: u64,
-    /// Bytes received from them.
+    /// Bytes of layers and files received from them.
     pub(crate) upstream_bytes: u64,
     /// The version of its program.
     pub(crate) version: String,
@@ -181,7 +189,7 @@ pub(crate) struct NodeCounters {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview", tag = "cluster",
     responses((status = 200, body = Overview))))]
 pub(crate) async fn overview(api: &Api, caller: Viewer) -> Result<Overview, Problem> {
-    Ok(build_overview(api, visibility_of(&caller)))
+    Ok(build_overview(api, visibility_of(&caller)).await)
 }
 
 /// An overview of the cluster, sent again whenever it changes
@@ -193,10 +201,13 @@ pub(crate) async fn events(api: &Api, caller: Viewer) -> Result<Response, Proble
     let api = api.clone();
     let visibility = visibility_of(&caller);
     let follow = move || {
-        std::future::ready(Ok(LiveState::json(
-            "overview",
-            &build_overview(&api, visibility),
-        )))
+        let api = api.clone();
+        async move {
+            Ok(LiveState::json(
+                "overview",
+                &build_overview(&api, visibility).await,
+            ))
+        }
     };
     streams.follow(follow).await
 }
@@ -218,8 +229,12 @@ pub(crate) async fn past(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/upstreams", tag = "cluster",
     responses((status = 200, body = UpstreamList))))]
 pub(crate) async fn upstreams(api: &Api, _: Viewer) -> Result<UpstreamList, Problem> {
+    let week = api.pulls.week(TrafficScope::Registries).await;
     Ok(UpstreamList {
-        items: api.counters.with_state(upstream_infos),
+        since_ms: week.since_ms,
+        items: api
+            .counters
+            .with_state(|board| upstream_infos(board, &week)),
     })
 }
 
@@ -235,16 +250,19 @@ pub(crate) async fn node(api: &Api, _: Viewer, id: String) -> Result<NodeDetails
         Some((record.clone(), presence, membership.clusters().clone()))
     });
     let (record, presence, clusters) = found.ok_or_else(absent)?;
+    let key = MemberKey::of(&record.host);
+    let week = api.pulls.week(TrafficScope::Node(&key)).await;
     let node = api.counters.with_state(|board| NodeDetails {
         member: member_info(&record, presence, &clusters, board),
-        counted: board
-            .node(&MemberKey::of(&record.host))
-            .map(NodeCounters::from),
+        counted: NodeCounters::new(&key, board, &week),
     });
     Ok(node)
 }
 
-fn build_overview(api: &Api, visibility: Visibility) -> Overview {
+async fn build_overview(api: &Api, visibility: Visibility) -> Overview {
+    let week = api.pulls.week(TrafficScope::Registries).await;
+    let totals = week.total();
+    let saving = TrafficSums::of_bytes(totals.served.total(), totals.upstream_bytes);
     let jobs_running = api.jobs.running();
     let (version, [mirrors, seeds, schedulers], unscheduled) =
         api.members.with_state(|membership| {
@@ -260,9 +278,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
     let nodes = api.members.with_state(NodeCount::new);
     let sites = api.sites.sums(now_ms());
     api.counters.with_state(|board| {
-        let (totals, gauges) = (board.totals(), board.gauges());
-        let saving = board.saving();
-        let rates = board.rates();
+        let (gauges, rates) = (board.gauges(), board.rates());
         let gone = board.former_members().into_iter().take(MAX_FORMER_MEMBERS);
         let gone = gone.map(|gone| FormerNode {
             id: gone.key.id.to_string(),
@@ -295,12 +311,13 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             seeds,
             schedulers,
             reporting: gauges.nodes,
+            since_ms: week.since_ms,
             served_bytes: totals.served.into(),
             requests: totals.requests,
             errors: totals.errors,
             uploaded_bytes: totals.uploaded_bytes,
-            upstream_requests: totals.upstream_requests(),
-            upstream_bytes: totals.upstream_bytes(),
+            upstream_requests: totals.upstream_requests,
+            upstream_bytes: totals.upstream_bytes,
             saved_bytes: saving.saved_or_zero(),
             hit_ratio: saving.hit_ratio(),
             served_per_second: ServedBytes::from(rates.served).total(),
@@ -330,17 +347,20 @@ fn running_versions(board: &CounterBoard) -> Vec<RunningVersion> {
     versions
 }
 
-fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {
+fn upstream_infos(board: &CounterBoard, week: &WeekTraffic) -> Vec<UpstreamInfo> {
     let quotas = board.quotas();
-    let totals = board.totals().upstreams.iter();
-    let infos = totals.map(|(registry, total)| {
+    let stored = week.by_name.keys().filter_map(|name| name.parse().ok());
+    let registries: BTreeSet<RegistryPattern> = stored.chain(board.registries().cloned()).collect();
+    let infos = registries.iter().map(|registry| {
+        let total = week.by_name.get(registry.as_str());
+        let total = total.copied().unwrap_or_default();
         let quota = quotas.get(registry).copied().unwrap_or_default();
         UpstreamInfo {
             registry: registry.to_string(),
             nodes: quota.nodes,
-            requests: total.requests,
-            bytes: total.bytes,
-            errors: total.errors,
+            requests: total.upstream_requests,
+            bytes: total.upstream_bytes,
+            errors: total.upstream_errors,
             limit: quota.limit,
             remaining: quota.remaining,
             quiet_until: Some(quota.quiet_until).filter(|until| *until > 0),
@@ -384,24 +404,23 @@ impl From<Point<CLUSTER_TOTALS>> for PastPoint {
     }
 }
 
-impl From<&Figures> for NodeCounters {
-    fn from(figures: &Figures) -> Self {
-        let upstreams = &figures.upstreams;
-        let sum = |of: fn(&darner_proto::figures::UpstreamFigures) -> u64| {
-            upstreams.iter().map(of).fold(0, u64::saturating_add)
-        };
-        Self {
-            served_bytes: figures.served.into(),
-            requests: figures.requests,
-            errors: figures.errors,
-            uploaded_bytes: figures.uploaded_bytes,
+impl NodeCounters {
+    /// `None` unless the node has reported to this manager.
+    pub(crate) fn new(key: &MemberKey, board: &CounterBoard, week: &WeekTraffic) -> Option<Self> {
+        let (figures, traffic) = (board.node(key)?, week.of_node(key));
+        Some(Self {
+            since_ms: week.since_ms,
+            served_bytes: traffic.served.into(),
+            requests: traffic.requests,
+            errors: traffic.errors,
+            uploaded_bytes: traffic.uploaded_bytes,
             running: figures.running,
             held_bytes: figures.held_bytes,
             shared_bytes: figures.shared_bytes,
             capacity_bytes: figures.capacity_bytes,
-            upstream_requests: sum(|one| one.requests),
-            upstream_bytes: sum(|one| one.bytes),
+            upstream_requests: traffic.upstream_requests,
+            upstream_bytes: traffic.upstream_bytes,
             version: figures.version.clone(),
-        }
+        })
     }
 }

@@ -1,8 +1,5 @@
-//! How far running pulls are, and what they have saved so far. Pure.
+//! How far running pulls are. Pure.
 
-use std::collections::BTreeMap;
-
-use darner_api::pulls::totals::TrafficSums;
 use darner_api::pulls::views::PullView;
 use darner_proto::holdings::HeldImageBlob;
 use darner_proto::pulls::{PullKind, PullOutcome, PullRecord};
@@ -53,26 +50,6 @@ fn expected_bytes(record: &PullRecord, blobs: &[HeldImageBlob]) -> u64 {
     listed.fold(0, u64::saturating_add).max(requested)
 }
 
-/// The traffic of running pulls that the totals lack: nodes add a pull or a download only when it ends. A layer that is still
-/// arriving counts as read upstream once.
-pub(crate) fn uncounted_traffic(running: &[SizedPull]) -> TrafficSums {
-    let records = running.iter().map(|pull| &pull.view.record);
-    let (mut served, mut furthest) = (0_u64, BTreeMap::new());
-    for record in records.filter(|it| it.kind == PullKind::Pull) {
-        served = served.saturating_add(record.bytes.total());
-        for layer in record.layers.iter().filter(|it| it.bytes.store == 0) {
-            let bytes = furthest
-                .entry((layer.digest, layer.size_bytes))
-                .or_insert(0);
-            *bytes = layer.bytes.total().max(*bytes);
-        }
-    }
-    let arriving = furthest
-        .into_iter()
-        .filter(|((_, size), bytes)| bytes < size);
-    TrafficSums::of_bytes(served, arriving.map(|it| it.1).fold(0, u64::saturating_add))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,13 +80,5 @@ mod tests {
         assert_eq!(expected_bytes(&pull, &[]), 2 * MIB);
         pull.kind = PullKind::Preheat;
         assert_eq!(expected_bytes(&pull, &blobs), 8 * MIB);
-    }
-
-    #[test]
-    fn an_arriving_layer_counts_as_read_once() {
-        let pull =
-            |node: &str| SizedPull::new(PullView::new(node.into(), running()), &Catalog::default());
-        let sums = uncounted_traffic(&["a", "b"].map(pull));
-        assert_eq!((sums.served_bytes, sums.upstream_bytes), (3 * MIB, MIB / 2));
     }
 }

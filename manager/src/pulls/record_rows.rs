@@ -245,11 +245,14 @@ pub(super) async fn get(
     Ok(rows.first().and_then(|row| parse(row, visibility, now_ms)))
 }
 
-/// `None` for a record that only a later version can read.
-fn parse(row: &AnyRow, visibility: Visibility, now_ms: u64) -> Option<PullView> {
+/// The row's `record`; `None` if only a later version can read it.
+pub(super) fn decode(row: &AnyRow) -> Option<PullRecord> {
     let encoded: Vec<u8> = row.try_get("record").ok()?;
-    let record = wire::PullRecord::decode(&encoded[..]).ok()?;
-    let (node, record): (_, PullRecord) = (row.try_get("node").ok()?, record.try_into().ok()?);
+    wire::PullRecord::decode(&encoded[..]).ok()?.try_into().ok()
+}
+
+fn parse(row: &AnyRow, visibility: Visibility, now_ms: u64) -> Option<PullView> {
+    let (node, record) = (row.try_get("node").ok()?, decode(row)?);
     let silent_ms =
         now_ms.saturating_sub(row.try_get::<i64, _>("reported_ms").ok()?.unsigned_abs());
     let pull = if record.outcome == PullOutcome::Running && silent_ms >= RUNNING_EXPIRY_MS {

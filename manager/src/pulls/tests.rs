@@ -16,6 +16,7 @@ use crate::database::conditions::fetch;
 use crate::database::testing::TestDatabase;
 
 mod bounds;
+mod traffic;
 
 const MIB: u64 = 1 << 20;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -101,7 +102,7 @@ fn report(node: &str, sequence: u64, ended: Vec<PullRecord>) -> MemberReport {
 
 fn manager(database: &ManagerDatabase) -> (PullReportWriter, PullHistory) {
     (
-        PullReportWriter::new(database.clone(), Default::default()),
+        PullReportWriter::new(database.clone(), Default::default(), Default::default()),
         PullHistory::new(database.clone(), Default::default()),
     )
 }

@@ -27,39 +27,17 @@ use crate::images::Visibility;
 pub const MAX_REPOSITORIES: u64 = 500;
 /// The same, for each cause of a bypass.
 const MAX_REGISTRIES: u64 = 25;
-/// Rows stop at 8 PiB, as [`UPSERT`] says too, so that no report can make a sum of them overflow.
-const MAX_COUNT: u64 = 1 << 53;
+/// Rows stop at 8 PiB, so that no report can make a sum of them overflow.
+pub(super) const MAX_COUNT: u64 = 1 << 53;
 const PREHEAT: &str = "preheat";
 
-macro_rules! capped_sum {
-    ($column:literal) => {
-        concat!(
-            ", ",
-            $column,
-            " = CASE WHEN pull_total.",
-            $column,
-            " + excluded.",
-            $column,
-            " > 9007199254740992",
-            " THEN 9007199254740992 ELSE pull_total.",
-            $column,
-            " + excluded.",
-            $column,
-            " END"
-        )
-    };
-}
-
-const UPSERT: &str = concat!(
-    "INSERT INTO pull_total
-    (kind, hours, first_hour, name, private, pulls, served_bytes, upstream_bytes, cross_zone_bytes, patched_bytes) VALUES ?
-    ON CONFLICT (kind, hours, first_hour, name) DO UPDATE SET private = pull_total.private * excluded.private",
-    capped_sum!("pulls"),
-    capped_sum!("served_bytes"),
-    capped_sum!("upstream_bytes"),
-    capped_sum!("cross_zone_bytes"),
-    capped_sum!("patched_bytes"),
-);
+const COLUMNS: [&str; 5] = [
+    "pulls",
+    "served_bytes",
+    "upstream_bytes",
+    "cross_zone_bytes",
+    "patched_bytes",
+];
 /// What follows the hour, the name and `private` in a query for a period.
 const SUMS: &str = "CAST(SUM(pulls) AS BIGINT), CAST(SUM(served_bytes) AS BIGINT),
     CAST(SUM(upstream_bytes) AS BIGINT), CAST(SUM(cross_zone_bytes) AS BIGINT), CAST(SUM(patched_bytes) AS BIGINT),
@@ -70,17 +48,30 @@ const SUMS: &str = "CAST(SUM(pulls) AS BIGINT), CAST(SUM(served_bytes) AS BIGINT
     ) AS preheat USING (hours, first_hour, name)
     WHERE kind = $1 AND hours = $2 AND first_hour >= $3 AND first_hour < $4";
 
+/// The assignments of an upsert that adds to `columns`, up to [`MAX_COUNT`].
+pub(super) fn add_capped(table: &str, columns: &[&str]) -> String {
+    let assignments = columns.iter().map(|column| {
+        let sum = format!("{table}.{column} + excluded.{column}");
+        format!("{column} = CASE WHEN {sum} > {MAX_COUNT} THEN {MAX_COUNT} ELSE {sum} END")
+    });
+    Vec::from_iter(assignments).join(", ")
+}
+
+/// The traffic of a node with a wrong clock counts when it is reported.
+pub(super) fn plausible_hour(hour: u64, now_ms: u64) -> u64 {
+    let now = now_ms / HOUR_MS;
+    let plausible = now.saturating_sub(HOURLY_RETENTION_HOURS)..=now;
+    if plausible.contains(&hour) { hour } else { now }
+}
+
 pub(super) async fn add(
     tx: &mut AnyConnection,
     totals: &[NamedTotal],
     now_ms: u64,
 ) -> Result<(), sqlx::Error> {
-    let now = now_ms / HOUR_MS;
-    let plausible = now.saturating_sub(HOURLY_RETENTION_HOURS)..=now;
     for hours in [1, DAY_HOURS] {
         let sums = summed(totals, |hour| {
-            // The traffic of a node with a wrong clock counts when it is reported.
-            let hour = if plausible.contains(&hour) { hour } else { now };
+            let hour = plausible_hour(hour, now_ms);
             hour - hour % hours
         });
         upsert(tx, hours, &sums).await?;
@@ -122,7 +113,13 @@ async fn upsert(
             ));
         }
     }
-    for_rows(tx, UPSERT, rows).await.map(drop)
+    let sql = format!(
+        "INSERT INTO pull_total (kind, hours, first_hour, name, private, {}) VALUES ?
+        ON CONFLICT (kind, hours, first_hour, name) DO UPDATE SET private = pull_total.private * excluded.private, {}",
+        COLUMNS.join(", "),
+        add_capped("pull_total", &COLUMNS)
+    );
+    for_rows(tx, &sql, rows).await.map(drop)
 }
 
 async fn merge_smallest(

@@ -10,16 +10,18 @@ use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use sqlx::{AnyConnection, Row as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::disk_rows::{self, member_text};
 use super::metrics::PullReportMetrics;
 use super::record_rows::{self, MAX_RECORD_BYTES, NewRecords};
-use super::total_rows;
+use super::traffic_rows::{self, NewTraffic};
+use super::{interrupted, total_rows};
 use crate::database::batch::for_rows;
 use crate::database::conditions::fetch;
 use crate::database::{DatabaseError, ManagerDatabase};
+use crate::figures::NodeCounterTracker;
 use crate::membership::{MAX_MIRRORS, MemberKey};
 
 /// The size on the wire of all reports that wait or are being stored.
@@ -31,6 +33,10 @@ const MIN_REPORT_BYTES: usize = 1 << 10;
 const BATCH_BYTES: usize = 512 << 10;
 /// Between batches. Writers that wait for SQLite's lock retry every 100 ms.
 const PAUSE: Duration = Duration::from_millis(110);
+/// Interrupted pulls and the nodes' counters are stored this often, also without reports.
+const TICK: Duration = Duration::from_secs(5);
+/// How long shutdown waits to store the last counts.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const EXPIRY_INTERVAL_MS: u64 = 60_000;
 /// Processes whose last report is remembered.
 const MAX_REPORTERS: u64 = 4 * MAX_MIRRORS as u64;
@@ -56,7 +62,9 @@ pub(crate) struct PullReportWriter {
     database: ManagerDatabase,
     queue: PullReportQueue,
     receiver: mpsc::Receiver<(MemberReport, PendingReply)>,
+    counters: NodeCounterTracker,
     pub(super) max_record_bytes: u64,
+    searched_interrupted_at_ms: u64,
     expired_at_ms: u64,
 }
 
@@ -86,7 +94,11 @@ impl PullReportQueue {
 }
 
 impl PullReportWriter {
-    pub(crate) fn new(database: ManagerDatabase, metrics: PullReportMetrics) -> Self {
+    pub(crate) fn new(
+        database: ManagerDatabase,
+        counters: NodeCounterTracker,
+        metrics: PullReportMetrics,
+    ) -> Self {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_BYTES / MIN_REPORT_BYTES);
         let room = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
         Self {
@@ -97,7 +109,9 @@ impl PullReportWriter {
                 metrics,
             },
             receiver,
+            counters,
             max_record_bytes: MAX_RECORD_BYTES,
+            searched_interrupted_at_ms: 0,
             expired_at_ms: 0,
         }
     }
@@ -109,6 +123,7 @@ impl PullReportWriter {
     /// Stores reports until the gRPC service has ended.
     pub(crate) async fn run(mut self, served_all: CancellationToken) {
         served_all.run_until_cancelled(self.store_batches()).await;
+        let _ = timeout(FLUSH_TIMEOUT, self.store(&[], now_ms())).await;
     }
 
     async fn store_batches(&mut self) {
@@ -138,7 +153,7 @@ impl PullReportWriter {
 
     async fn next_batch(&mut self) -> (Vec<MemberReport>, Vec<PendingReply>) {
         let (mut reports, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while let Some((report, reply)) = self.receiver.recv().await {
+        while let Ok(Some((report, reply))) = timeout(TICK, self.receiver.recv()).await {
             bytes += reply.room.num_permits();
             reports.push(report);
             replies.push(reply);
@@ -149,7 +164,7 @@ impl PullReportWriter {
         (reports, replies)
     }
 
-    /// Stores the reports that are new. Returns for each report whether the database lacks its node's disk.
+    /// Stores the reports that are new, and what the counters have gained. Returns for each report whether the database lacks its node's disk.
     pub(crate) async fn store(
         &mut self,
         reports: &[MemberReport],
@@ -158,8 +173,16 @@ impl PullReportWriter {
         let database = &self.database;
         let failed = |error| database.failed(error);
         let latest = latest_with_content(reports);
+        let traffic = self.counters.take_new_traffic();
+        let mut has_interrupted = false;
+        if Duration::from_millis(now_ms.abs_diff(self.searched_interrupted_at_ms)) >= TICK {
+            self.searched_interrupted_at_ms = now_ms;
+            let mut connection = database.read().await?;
+            let found = interrupted::has_uncounted(&mut connection, now_ms).await;
+            has_interrupted = found.map_err(failed)?;
+        }
         // An idle cluster writes nothing.
-        if !latest.is_empty() {
+        if !latest.is_empty() || !traffic.is_empty() || has_interrupted {
             let mut tx = database.begin().await?;
             record_rows::lock(&mut tx).await.map_err(failed)?;
             if now_ms.abs_diff(self.expired_at_ms) >= EXPIRY_INTERVAL_MS {
@@ -167,9 +190,10 @@ impl PullReportWriter {
                 expire(&mut tx, now_ms).await.map_err(failed)?;
             }
             let new = claim_new(&mut tx, latest, now_ms).await.map_err(failed)?;
-            let totals = add(&mut tx, &new, self.max_record_bytes, now_ms)
-                .await
-                .map_err(failed)?;
+            let added = add_records(&mut tx, &new, self.max_record_bytes, now_ms).await;
+            added.map_err(failed)?;
+            let totals = add_totals(&mut tx, &new, has_interrupted, traffic, now_ms).await;
+            let totals = totals.map_err(failed)?;
             tx.commit(database).await?;
             let metrics = &self.queue.metrics;
             totals.iter().for_each(|total| metrics.count(total));
@@ -231,25 +255,43 @@ async fn claim_new<'a>(
     Ok(new)
 }
 
-/// Writes the content of reports, and returns their totals.
-async fn add(
+async fn add_records(
     tx: &mut AnyConnection,
     reports: &[&MemberReport],
     max_record_bytes: u64,
     now_ms: u64,
-) -> Result<Vec<NamedTotal>, sqlx::Error> {
-    let (mut records, mut totals, mut disks) = (NewRecords::new(), Vec::new(), BTreeMap::new());
+) -> Result<(), sqlx::Error> {
+    let (mut records, mut disks) = (NewRecords::new(), BTreeMap::new());
     for (key, report) in reports {
         // A pull that is in both lists has continued after its end.
         let pulls = report.ended.iter().chain(&report.running);
         records.extend(pulls.map(|record| ((record.id, &key.id), record)));
-        totals.extend(report.traffic.iter().map(NamedTotal::of_traffic));
-        totals.extend(report.problems.iter().filter_map(NamedTotal::of_problem));
         disks.extend(report.disk.as_ref().map(|disk| (key, disk)));
     }
     record_rows::add(tx, &records, max_record_bytes, now_ms).await?;
+    disk_rows::replace(tx, disks, now_ms).await
+}
+
+/// The one count of the bytes to clients and from registries. Returns what it has added.
+async fn add_totals(
+    tx: &mut AnyConnection,
+    reports: &[&MemberReport],
+    has_interrupted: bool,
+    mut traffic: NewTraffic,
+    now_ms: u64,
+) -> Result<Vec<NamedTotal>, sqlx::Error> {
+    let mut of_nodes = interrupted::remaining_totals(tx, reports).await?;
+    if has_interrupted {
+        of_nodes.extend(interrupted::claim(tx, now_ms).await?);
+    }
+    let problems = reports.iter().flat_map(|(_, report)| &report.problems);
+    let mut totals = Vec::from_iter(problems.filter_map(NamedTotal::of_problem));
+    for (node, total) in &of_nodes {
+        totals.push(NamedTotal::of_traffic(total));
+        traffic.add_total(node, total);
+    }
     total_rows::add(tx, &totals, now_ms).await?;
-    disk_rows::replace(tx, disks, now_ms).await?;
+    traffic_rows::add(tx, traffic, now_ms).await?;
     Ok(totals)
 }
 
@@ -259,5 +301,6 @@ async fn expire(tx: &mut AnyConnection, now_ms: u64) -> Result<(), sqlx::Error> 
     fetch(tx, sql, vec![MAX_REPORTERS.into()]).await?;
     record_rows::expire(tx, now_ms).await?;
     total_rows::expire(tx, now_ms).await?;
+    traffic_rows::expire(tx, now_ms).await?;
     disk_rows::expire(tx, now_ms).await
 }

@@ -292,6 +292,12 @@ fn savings_match_the_registry_s_own_count_and_survive_a_crash_of_the_manager() {
             items[1]["saved_bytes"] == -i64::try_from(unused.bytes())?,
             "{items}"
         );
+        let status = run_darner(scene, &words("status -o json"), "")?;
+        let status: Value = serde_json::from_slice(&status.stdout)?;
+        ensure!(
+            status["upstream_bytes"] == counted && status["saved_bytes"] == 3 * size - counted,
+            "{status}"
+        );
         check_answer(scene, "savings", &["Saved ", "crossed zones"])?;
         check_answer(scene, "savings --since 30d --until 2d", &["Saved nothing"])?;
         let metrics = cluster.manager.metrics().await?;
@@ -329,6 +335,37 @@ fn savings_count_the_bytes_that_a_registry_repeats_after_a_broken_connection() {
         ensure!(
             savings["total"]["upstream_bytes"].as_u64() <= Some(sent),
             "{sent}: {savings}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_killed_pull_saves_nothing_and_costs_nothing() {
+    scene::run("answers_killed", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = start(scene, &upstream, &["node-1"], |_, it| it).await?;
+        let (image, clients) = (&upstream.images.middle, cluster.clients()?);
+        let largest = image.blobs.iter().max_by_key(|it| it.size);
+        let largest = largest.context("no layer")?;
+        let stall = InjectedFault::Stall(largest.size / 8);
+        upstream.rule(InjectionRule::new(largest.digest.to_string(), stall));
+        let others = image.bytes() - largest.size;
+        let has_others = |it: &Value| it["total"]["upstream_bytes"] == others;
+        let is_in_largest = |it: &Value| it[0]["total_bytes"].as_u64() > Some(others);
+        let kill = async {
+            until(scene, "savings", has_others).await?;
+            until(scene, "pulls", is_in_largest).await?;
+            cluster.mirrors[0].kill()
+        };
+        tokio::select! {
+            pulled = clients[0].pull(image) => anyhow::bail!("the pull has ended: {:?}", pulled.err()),
+            killed = kill => killed?,
+        }
+        let savings = until(scene, "savings", |it| it["total"]["pulls"] == 1).await?;
+        ensure!(
+            has_others(&savings) && savings["items"][0]["saved_bytes"] == 0,
+            "{savings}"
         );
         Ok(())
     });

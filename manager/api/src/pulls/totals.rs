@@ -261,7 +261,7 @@ impl TrafficSums {
             .then(|| format!("brought {brought} to nodes and read {read} from registries"))
     }
 
-    /// The saving by the nodes' counters, which know neither pulls nor zones.
+    /// Sums without pulls and zones.
     pub fn of_bytes(served_bytes: u64, upstream_bytes: u64) -> Self {
         Self::new([0, served_bytes, upstream_bytes, 0, 0])
     }

@@ -2,11 +2,14 @@
 
 use axum::body::BodyDataStream;
 use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
+use darner_proto::pulls::{ByteSource, HOUR_MS, PullsReport, SourceBytes, TrafficTotal};
 use darner_proto::shortcoming::Shortcoming;
+use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
 
 use super::*;
 use crate::membership::MemberKey;
+use crate::pulls::writer::PullReportWriter;
 
 fn key(id: &str, role: MemberRole) -> MemberKey {
     let id = id.parse().unwrap();
@@ -38,6 +41,27 @@ fn reported_figures(store: u64, upstream: u64) -> Figures {
     }
 }
 
+/// Stores the nodes' counters, and a node's report that it has served bytes from its store, and read bytes from Docker Hub.
+async fn store_traffic(fixture: &ApiFixture, node: MemberKey, served: u64, read: u64) {
+    let total = TrafficTotal {
+        hour: now_ms() / HOUR_MS,
+        repository: Some(serde_json::from_value(json!("docker.io/library/app")).unwrap()),
+        private: false,
+        pulls: 0,
+        served: SourceBytes::of(ByteSource::Store, served),
+        fetched: SourceBytes::of(ByteSource::Registry, read),
+        preheated: SourceBytes::default(),
+    };
+    let report = PullsReport {
+        run: served,
+        traffic: vec![total],
+        ..PullsReport::default()
+    };
+    let (database, counters) = (fixture.api.database.clone(), fixture.api.counters.clone());
+    let mut writer = PullReportWriter::new(database, counters, Default::default());
+    writer.store(&[(node, report)], now_ms()).await.unwrap();
+}
+
 async fn get(fixture: &ApiFixture, uri: &str) -> Value {
     let (head, body) = request(fixture, "GET", uri).await;
     assert_eq!(head.status(), StatusCode::OK, "{uri}: {body}");
@@ -47,19 +71,13 @@ async fn get(fixture: &ApiFixture, uri: &str) -> Value {
 #[tokio::test]
 async fn a_preheat_saves_nothing_until_clients_pull_it() {
     let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
-    let counters = &fixture.api.counters;
-    let preheat = Figures {
-        served: BytesBySource::default(),
-        uploaded_bytes: 500,
-        ..reported_figures(0, 100)
-    };
-    counters.report(key("seed", MemberRole::Seed), preheat);
+    store_traffic(&fixture, key("seed", MemberRole::Seed), 0, 100).await;
     for (served, expected) in [
         (0, json!([0, null])),
         (50, json!([0, 0.0])),
-        (400, json!([300, 0.75])),
+        (350, json!([300, 0.75])),
     ] {
-        counters.report(key("m", MemberRole::Mirror), reported_figures(served, 0));
+        store_traffic(&fixture, key("m", MemberRole::Mirror), served, 0).await;
         let overview = get(&fixture, "/api/v1/overview").await;
         assert_eq!(
             json!([overview["saved_bytes"], overview["hit_ratio"]]),
@@ -73,7 +91,10 @@ async fn the_overview_adds_up_what_nodes_count() {
     let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
     let counters = &fixture.api.counters;
     counters.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
-    counters.report(key("seed", MemberRole::Seed), reported_figures(20, 20));
+    counters.report(key("seed", MemberRole::Seed), reported_figures(25, 25));
+    // The counters' bytes, which include manifests, are only for charts.
+    store_traffic(&fixture, key("m", MemberRole::Mirror), 80, 0).await;
+    store_traffic(&fixture, key("seed", MemberRole::Seed), 20, 20).await;
     let shortcoming = Shortcoming {
         part: "runtime".to_owned(),
         reason: "no hosts.toml".to_owned(),
@@ -82,7 +103,9 @@ async fn the_overview_adds_up_what_nodes_count() {
     let overview = get(&fixture, "/api/v1/overview").await;
     let part = |key: &str| overview[key].clone();
     assert_eq!((part("mirrors"), part("seeds")), (json!(1), json!(1)));
-    assert_eq!(part("served_bytes")["store"], 80);
+    assert_eq!(part("served_bytes")["store"], 100);
+    let age_ms = now_ms() - part("since_ms").as_u64().unwrap();
+    assert!(age_ms < 2 * HOUR_MS, "{age_ms}");
     assert_eq!(
         (part("saved_bytes"), part("hit_ratio")),
         (json!(80), json!(0.8))

@@ -291,7 +291,8 @@ async fn waits_count_once_and_viewers_get_no_names() {
             ended,
             ..PullsReport::default()
         };
-        let mut reports = PullReportWriter::new(database.clone(), Default::default());
+        let mut reports =
+            PullReportWriter::new(database.clone(), Default::default(), Default::default());
         reports.store(&[(key.clone(), report)], end).await.unwrap();
         let mut writer = PodWaitWriter::new(database.clone(), Default::default());
         let found = writer
