@@ -17,6 +17,7 @@ use crate::membership::MemberKey;
 pub mod catalog;
 mod digest_prefix;
 mod evidence;
+mod id_set;
 pub mod outage;
 pub(crate) mod rollout;
 mod shared_entries;

@@ -2,7 +2,7 @@
 //!
 //! Nodes report changes with sequence numbers; after a gap the node is asked to report everything
 //! again. The blobs of an image are requested from a node that holds it. Images and nodes have
-//! small integer ids here, so that a pair of them takes a few dozen bytes.
+//! small integer ids here, so that a pair of them takes about ten bytes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use darner_proto::holdings::{
 };
 use darner_proto::name::{Repository, Tag};
 
+use super::id_set::IdSet;
 use super::outage::KeptReport;
 use super::outage::received::ReceivedOutageReport;
 use super::shared_entries::{KeptRuntimeImages, SharedEntries};
@@ -45,7 +46,6 @@ pub struct Catalog {
     absent: BTreeMap<MemberKey, Arc<KeptReport>>,
     shared: SharedEntries,
     last_image: ImageId,
-
     last_node: NodeId,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct CatalogNode {
     sequence: u64,
     /// The node has sent the last part of its first list, which is the first part that is not full.
     pub(super) is_listed: bool,
-    pub(super) images: BTreeSet<ImageId>,
+    images: IdSet,
     pub(super) left_off: u32,
     runtime: KeptRuntimeImages,
     outage: ReceivedOutageReport,
@@ -68,9 +68,9 @@ pub(super) struct CatalogImage {
     pub(super) names: BTreeMap<Repository, BTreeMap<Tag, CatalogTagTarget>>,
     /// The digests of the indexes that contain it, directly or nested.
     pub(super) indexes: BTreeSet<Digest>,
-    pub(super) holders: BTreeMap<NodeId, HeldBlobMask>,
-    /// How many of the holders have all of it.
-    pub(super) complete: usize,
+    holders: IdSet,
+    /// The holders that lack some of its blobs.
+    partial: BTreeMap<NodeId, HeldBlobMask>,
 }
 
 /// What a tag points to, and when the registry said so.
@@ -78,6 +78,27 @@ pub(super) struct CatalogImage {
 pub(super) struct CatalogTagTarget {
     pub(super) named: Digest,
     checked_ms: u64,
+}
+
+impl CatalogImage {
+    /// The nodes that hold at least a part of it.
+    pub(super) fn holders(&self) -> &[NodeId] {
+        self.holders.as_slice()
+    }
+
+    /// How many of the holders have all of it.
+    pub(super) fn complete(&self) -> usize {
+        self.holders().len() - self.partial.len()
+    }
+
+    pub(super) fn is_complete_on(&self, node: NodeId) -> bool {
+        self.holders.contains(node) && !self.partial.contains_key(&node)
+    }
+
+    /// Whether one of the holders has the blob at this position.
+    pub(super) fn has_blob(&self, holder: NodeId, at: usize) -> bool {
+        self.partial.get(&holder).is_none_or(|it| it.has(at))
+    }
 }
 
 impl Catalog {
@@ -222,7 +243,7 @@ impl Catalog {
             key: key.clone(),
             sequence: 0,
             is_listed: false,
-            images: BTreeSet::new(),
+            images: IdSet::default(),
             left_off: 0,
             runtime: KeptRuntimeImages::default(),
             outage: ReceivedOutageReport::default(),
@@ -237,8 +258,8 @@ impl Catalog {
             return;
         };
         let images = self.nodes.get(&id).map(|node| node.images.clone());
-        for image in images.unwrap_or_default() {
-            self.drop_held(id, image);
+        for image in images.unwrap_or_default().as_slice() {
+            self.drop_held(id, *image);
         }
         self.nodes.remove(&id);
     }
@@ -261,8 +282,8 @@ impl Catalog {
             facts: facts.and_then(|image| image.facts.clone()),
             names: BTreeMap::new(),
             indexes: BTreeSet::new(),
-            holders: BTreeMap::new(),
-            complete: 0,
+            holders: IdSet::default(),
+            partial: BTreeMap::new(),
         };
         self.images.insert(self.last_image, image);
         self.ids.insert(*key, self.last_image);
@@ -274,8 +295,8 @@ impl Catalog {
             return;
         };
         let known = self.ids.get(&held.key);
-        let is_new = known.is_none_or(|id| !node.images.contains(id));
-        if is_new && node.images.len() >= MAX_IMAGES {
+        let is_new = known.is_none_or(|id| !node.images.contains(*id));
+        if is_new && node.images.as_slice().len() >= MAX_IMAGES {
             return;
         }
         let Some(id) = self.id_of(&held.key) else {
@@ -285,9 +306,12 @@ impl Catalog {
             node.images.insert(id);
         }
         if let Some(image) = self.images.get_mut(&id) {
-            image.complete += usize::from(held.blobs.is_all());
-            let before = image.holders.insert(node_id, held.blobs.clone());
-            image.complete -= usize::from(before.is_some_and(|blob_mask| blob_mask.is_all()));
+            image.holders.insert(node_id);
+            if held.blobs.is_all() {
+                image.partial.remove(&node_id);
+            } else {
+                image.partial.insert(node_id, held.blobs.clone());
+            }
         }
         for name in &held.names {
             self.name(id, name);
@@ -334,7 +358,7 @@ impl Catalog {
             let id = self.ids.get(&ImageKey { digest, private });
             let image = id.and_then(|id| self.images.get_mut(id));
             // Only nodes that hold the image can describe it.
-            if let Some(image) = image.filter(|image| image.holders.contains_key(&node)) {
+            if let Some(image) = image.filter(|image| image.holders.contains(node)) {
                 image.facts = Some(facts.clone());
             }
         }
@@ -343,7 +367,7 @@ impl Catalog {
     /// The images of a node that still need a description.
     fn unknown(&self, id: NodeId) -> Vec<Digest> {
         let images = self.nodes.get(&id).into_iter();
-        let images = images.flat_map(|node| &node.images);
+        let images = images.flat_map(|node| node.images.as_slice());
         let images = images.filter_map(|id| self.images.get(id));
         let unknown = images.filter(|image| image.facts.is_none());
         let digests: BTreeSet<_> = unknown.map(|image| image.key.digest).collect();
@@ -352,14 +376,14 @@ impl Catalog {
 
     fn drop_held(&mut self, node_id: NodeId, id: ImageId) {
         if let Some(node) = self.nodes.get_mut(&node_id) {
-            node.images.remove(&id);
+            node.images.remove(id);
         }
         let Some(image) = self.images.get_mut(&id) else {
             return;
         };
-        let blob_mask = image.holders.remove(&node_id);
-        image.complete -= usize::from(blob_mask.is_some_and(|blob_mask| blob_mask.is_all()));
-        if image.holders.is_empty()
+        image.holders.remove(node_id);
+        image.partial.remove(&node_id);
+        if image.holders().is_empty()
             && let Some(image) = self.images.remove(&id)
         {
             self.drop_image(&image);

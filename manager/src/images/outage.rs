@@ -9,7 +9,6 @@
 mod cluster;
 mod image;
 mod kept;
-
 mod obstacle;
 pub(super) mod received;
 mod repository;
@@ -157,9 +156,17 @@ fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast> {
 
 /// Text that the repository of each matching image contains. Tags and digests have no slash.
 fn part_of_repository(wanted: &str) -> Option<&str> {
-    let slash = wanted.rfind('/').filter(|_| !wanted.contains('*'))?;
-    let reference = wanted[slash..].find([':', '@']);
-    Some(reference.map_or(wanted, |at| &wanted[..slash + at]))
+    let last = wanted.rfind('/').unwrap_or(0);
+    let reference = wanted[last..].find([':', '@']).map(|at| last + at);
+    if wanted.contains('*') {
+        None
+    } else if wanted.contains('/') {
+        Some(&wanted[..reference.unwrap_or(wanted.len())])
+    } else {
+        // Other text may be a part of a tag or a digest.
+        let is_name = !wanted.ends_with(':') && wanted.parse::<Digest>().is_err();
+        Some(&wanted[..reference.filter(|_| is_name)?])
+    }
 }
 
 impl NameForecast {

@@ -7,7 +7,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
+use darner_proto::holdings::{HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Tag};
 use darner_proto::oci::ImageName;
@@ -125,7 +125,7 @@ impl Catalog {
             .node_ids
             .iter()
             .filter(|(key, _)| key.role == Role::Seed);
-        let seeds = Vec::from_iter(seeds.map(|(_, id)| id));
+        let seeds = Vec::from_iter(seeds.map(|(_, id)| *id));
         let rows = self.by_name.range((from, Unbounded));
         let rows = rows.filter_map(|((repository, _), id)| {
             let image = self
@@ -146,12 +146,9 @@ impl Catalog {
                 },
                 tags,
                 facts: image.facts.clone(),
-                nodes: image.holders.len(),
-                complete: image.complete,
-                complete_seeds: seeds
-                    .iter()
-                    .filter(|id| image.holders.get(id).is_some_and(|it| it.is_all()))
-                    .count(),
+                nodes: image.holders().len(),
+                complete: image.complete(),
+                complete_seeds: seeds.iter().filter(|id| image.is_complete_on(**id)).count(),
             })
         });
         rows.take(limit).collect()
@@ -233,13 +230,7 @@ impl Catalog {
         for image in self.images.values().filter(|it| visibility.includes(it)) {
             for (at, blob) in image.facts.iter().flat_map(|it| &it.blobs).enumerate() {
                 if let Some(nodes) = copies.get_mut(&blob.digest) {
-                    nodes.extend(
-                        image
-                            .holders
-                            .iter()
-                            .filter(|it| it.1.has(at))
-                            .map(|it| *it.0),
-                    );
+                    nodes.extend(image.holders().iter().filter(|id| image.has_blob(**id, at)));
                 }
             }
         }
@@ -267,7 +258,7 @@ impl Catalog {
         let mut holders = BTreeMap::new();
         for image in self.visible_entries(visibility, digest) {
             let blobs = image.facts.as_ref().map_or(0, |facts| facts.blobs.len());
-            for (id, blob_mask) in &image.holders {
+            for id in image.holders() {
                 let Some(node) = self.nodes.get(id) else {
                     continue;
                 };
@@ -278,7 +269,9 @@ impl Catalog {
                         seed: node.key.role == Role::Seed,
                         blob_mask: vec![false; blobs],
                     });
-                holder.add(blob_mask);
+                for (at, held) in holder.blob_mask.iter_mut().enumerate() {
+                    *held |= image.has_blob(*id, at);
+                }
             }
         }
         holders.into_values().collect()
@@ -327,7 +320,7 @@ impl Catalog {
                 image.key.digest == *digest || image.indexes.contains(digest)
             }
         };
-        let held = self.images_of(repository).filter(|it| it.complete > 0);
+        let held = self.images_of(repository).filter(|it| it.complete() > 0);
         let held = held.filter(|it| it.key.private || !must_be_private);
         let facts = held.filter(is_named).filter_map(|it| it.facts.as_ref());
         // An image outside an index runs wherever it is pulled, and may name no platform.
@@ -370,7 +363,7 @@ impl Catalog {
         {
             let own = image.facts.iter().flat_map(|facts| &facts.blobs);
             for blob in own.filter(|blob| blobs.contains(&blob.digest)) {
-                if image.complete < image.holders.len() || !found.contains_key(&blob.digest) {
+                if image.complete() < image.holders().len() || !found.contains_key(&blob.digest) {
                     found.insert(blob.digest, (repository, image));
                 }
             }
@@ -419,7 +412,7 @@ impl Catalog {
                 .iter()
                 .all(|wanted| own().any(|it| wanted.matches(it)));
         let held = filter.node.as_ref().is_none_or(|wanted| {
-            let mut holders = image.holders.keys().filter_map(|id| self.nodes.get(id));
+            let mut holders = image.holders().iter().filter_map(|id| self.nodes.get(id));
             holders.any(|node| node.key.id.as_str().eq_ignore_ascii_case(wanted.as_str()))
         });
         digested && held
@@ -444,12 +437,6 @@ impl CatalogHolderView {
     /// Whether it holds all blobs.
     pub fn is_complete(&self) -> bool {
         self.blob_mask.iter().all(|held| *held)
-    }
-
-    fn add(&mut self, blob_mask: &HeldBlobMask) {
-        for (at, held) in self.blob_mask.iter_mut().enumerate() {
-            *held |= blob_mask.has(at);
-        }
     }
 }
 

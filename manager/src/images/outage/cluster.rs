@@ -1,11 +1,12 @@
 //! Groups the reports of one cluster by repository, and derives the settings of a new node from those of the mirrors. Pure.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 use darner_proto::id::Role;
 use darner_proto::name::Repository;
 use darner_proto::outage::choice::TagTrust;
-use darner_proto::outage::report::{OutageReport, RepositoryStanding};
+use darner_proto::outage::report::OutageReport;
 use darner_proto::outage::scope::is_listed;
 
 use super::kept::KeptStanding;
@@ -15,7 +16,7 @@ use super::{ForecastNode, NameForecast, Obstacle};
 /// A record that expires this soon counts as expired, since clocks differ and a pull takes time.
 const EXPIRY_MARGIN_MS: u64 = 60_000;
 
-pub(super) type NodeStanding<'a> = (&'a ForecastNode, &'a RepositoryStanding);
+pub(super) type NodeStanding<'a> = (&'a ForecastNode, &'a KeptStanding);
 
 pub(super) struct ClusterReports<'a> {
     nodes: Vec<&'a ForecastNode>,
@@ -86,25 +87,27 @@ impl<'a> ClusterReports<'a> {
         }
     }
 
-    /// Covers the repositories with `part` in their names, and the images without a name.
+    /// Covers the repositories with `part` in their names. If that is empty, it also covers the images without a name.
     pub(super) fn forecast(&self, part: &str) -> Vec<NameForecast> {
-        let mut repositories = HashMap::<&Repository, Vec<(&ForecastNode, &KeptStanding)>>::new();
-        let mut unnamed = BTreeSet::new();
+        let mut repositories = HashMap::<&Repository, Vec<NodeStanding<'_>>>::new();
+        let (mut has_part, mut unnamed) = (BTreeMap::new(), BTreeSet::new());
         for &node in &self.nodes {
             let Some(report) = &node.report else { continue };
             for standing in &report.repositories {
-                let standings = repositories.entry(standing.repository()).or_default();
-                standings.push((node, standing));
+                let repository = standing.repository();
+                let has_part = has_part.entry(Arc::as_ptr(&standing.shared));
+                if *has_part.or_insert_with(|| repository.to_string().contains(part)) {
+                    let standings = repositories.entry(repository).or_default();
+                    standings.push((node, standing));
+                }
             }
-            unnamed.extend(report.head.unnamed.iter().copied());
+            if part.is_empty() {
+                unnamed.extend(report.head.unnamed.iter().copied());
+            }
         }
         let mut found = Vec::new();
         for (repository, standings) in repositories {
-            if repository.to_string().contains(part) {
-                let unpacked = Vec::from_iter(standings.iter().map(|it| (it.0, it.1.unpack())));
-                let standings = unpacked.iter().map(|it| (it.0, &it.1)).collect();
-                found.extend(RepositoryReports::new(self, repository, standings).forecast());
-            }
+            found.extend(RepositoryReports::new(self, repository, standings).forecast());
         }
         let named: HashSet<_> = found.iter().filter_map(|it| it.digest).collect();
         unnamed.retain(|digest| !named.contains(digest));

@@ -45,12 +45,18 @@ pub(super) struct ImageCover {
 }
 
 impl<'a> MergedImage<'a> {
-    /// `answers` says whether the node would answer for the repository at all.
-    pub(super) fn add(&mut self, image: &'a ImageStanding, kind: StandingKind, answers: bool) {
+    /// Adds the equal copies of `nodes` nodes. `answers` says whether they would answer for the repository at all.
+    pub(super) fn add(
+        &mut self,
+        image: &'a ImageStanding,
+        kind: StandingKind,
+        answers: bool,
+        nodes: usize,
+    ) {
         self.is_open |= image.is_open && answers;
         self.is_blocked |= image.is_blocked;
         self.is_in_use |= image.is_in_use;
-        self.preloaded += usize::from(image.is_preloaded);
+        self.preloaded += nodes * usize::from(image.is_preloaded);
         for platform in &image.platforms {
             let MergedPlatform { name, blobs } = self.platforms.entry(platform.digest).or_default();
             *name = name.or(Some(&*platform.name).filter(|it| !it.is_empty()));
@@ -60,7 +66,8 @@ impl<'a> MergedImage<'a> {
                 blob.is_held |= is_held;
                 blob.is_open |= is_open;
                 // One node's proof that a blob is public opens the copies of all nodes.
-                blob.senders += usize::from(is_held && (is_open || kind == StandingKind::Public));
+                blob.senders +=
+                    nodes * usize::from(is_held && (is_open || kind == StandingKind::Public));
             }
         }
     }

@@ -18,14 +18,27 @@ pub struct KeptReport {
     pub(super) repositories: Vec<KeptStanding>,
 }
 
+/// A [`RepositoryStanding`].
 #[derive(Debug, Clone)]
 pub(super) struct KeptStanding {
     /// Without times and entries.
-    shared: Arc<RepositoryStanding>,
-    times: [u64; 3],
-    tags: Box<[(Arc<TagStanding>, [u64; 3])]>,
-    images: Box<[Arc<ImageStanding>]>,
-    withdrawn: Box<[(Reference, u64)]>,
+    pub(super) shared: Arc<RepositoryStanding>,
+    pub(super) public_ms: u64,
+    pub(super) until_ms: u64,
+    pub(super) refused_ms: u64,
+    pub(super) tags: Box<[KeptTag]>,
+    pub(super) images: Box<[Arc<ImageStanding>]>,
+    pub(super) withdrawn: Box<[(Reference, u64)]>,
+}
+
+/// A [`TagStanding`].
+#[derive(Debug, Clone)]
+pub(super) struct KeptTag {
+    /// Without times.
+    pub(super) shared: Arc<TagStanding>,
+    pub(super) confirmed_ms: u64,
+    pub(super) renewed_ms: u64,
+    pub(super) until_ms: u64,
 }
 
 impl KeptReport {
@@ -80,31 +93,26 @@ impl From<OutageReport> for KeptReport {
 
 impl KeptStanding {
     fn new(mut standing: RepositoryStanding, shared: &mut SharedEntries) -> Self {
-        let share_tag = |mut tag: TagStanding| {
-            let times = [
-                &mut tag.confirmed_ms,
-                &mut tag.renewed_ms,
-                &mut tag.until_ms,
-            ]
-            .map(take);
-            (shared.tags.share(tag.digest, tag), times)
+        let share_tag = |mut tag: TagStanding| KeptTag {
+            confirmed_ms: take(&mut tag.confirmed_ms),
+            renewed_ms: take(&mut tag.renewed_ms),
+            until_ms: take(&mut tag.until_ms),
+            shared: shared.tags.share(tag.digest, tag),
         };
-        let images = take(&mut standing.images).into_iter();
+        // Drained, since `collect` would reuse the larger allocation of an owned list.
+        let tags = take(&mut standing.tags).drain(..).map(share_tag).collect();
+        let share_image = |image: ImageStanding| shared.images.share(image.digest, image);
+        let images = take(&mut standing.images)
+            .drain(..)
+            .map(share_image)
+            .collect();
         Self {
-            tags: take(&mut standing.tags)
-                .into_iter()
-                .map(share_tag)
-                .collect(),
-            images: images
-                .map(|it| shared.images.share(it.digest, it))
-                .collect(),
+            tags,
+            images,
             withdrawn: take(&mut standing.withdrawn).into(),
-            times: [
-                &mut standing.public_ms,
-                &mut standing.until_ms,
-                &mut standing.refused_ms,
-            ]
-            .map(take),
+            public_ms: take(&mut standing.public_ms),
+            until_ms: take(&mut standing.until_ms),
+            refused_ms: take(&mut standing.refused_ms),
             shared: shared
                 .repositories
                 .share(standing.repository.clone(), standing),
@@ -115,21 +123,17 @@ impl KeptStanding {
         &self.shared.repository
     }
 
-    pub(super) fn unpack(&self) -> RepositoryStanding {
-        let unpack_tag = |(tag, times): &(Arc<TagStanding>, [u64; 3])| {
-            let [confirmed_ms, renewed_ms, until_ms] = *times;
-            TagStanding {
-                confirmed_ms,
-                renewed_ms,
-                until_ms,
-                ..TagStanding::clone(tag)
-            }
+    fn unpack(&self) -> RepositoryStanding {
+        let unpack_tag = |tag: &KeptTag| TagStanding {
+            confirmed_ms: tag.confirmed_ms,
+            renewed_ms: tag.renewed_ms,
+            until_ms: tag.until_ms,
+            ..TagStanding::clone(&tag.shared)
         };
-        let [public_ms, until_ms, refused_ms] = self.times;
         RepositoryStanding {
-            public_ms,
-            until_ms,
-            refused_ms,
+            public_ms: self.public_ms,
+            until_ms: self.until_ms,
+            refused_ms: self.refused_ms,
             tags: self.tags.iter().map(unpack_tag).collect(),
             images: self
                 .images

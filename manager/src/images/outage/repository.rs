@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
@@ -13,10 +14,10 @@ use darner_proto::outage::choice::{
     ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag, unknown_image,
 };
 use darner_proto::outage::report::StandingKind::{self, Imported, Private, Public};
-use darner_proto::outage::report::{RepositoryStanding, TagStanding};
 
 use super::cluster::{ClusterReports, NewNode, NodeStanding};
 use super::image::{ImageCover, MergedImage};
+use super::kept::{KeptStanding, KeptTag};
 use super::{ForecastNode, NameForecast, Obstacle};
 
 pub(super) struct RepositoryReports<'c, 'a> {
@@ -40,7 +41,8 @@ pub(super) struct RepositoryReports<'c, 'a> {
 struct NodeRecord<'a> {
     node: &'a ForecastNode,
     kind: StandingKind,
-    tag: &'a TagStanding,
+    tag: &'a KeptTag,
+    is_expired: bool,
 }
 
 /// The image that a pull ends at.
@@ -56,28 +58,35 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         repository: &'a Repository,
         standings: Vec<NodeStanding<'a>>,
     ) -> Self {
-        let (mut images, mut withdrawn) = (HashMap::<_, MergedImage<'a>>::new(), HashMap::new());
-        for (node, standing) in &standings {
-            let (kind, answers) = (standing.kind, standing.until_ms > cluster.horizon_ms);
+        let (mut equal_images, mut withdrawn) = (BTreeMap::new(), HashMap::new());
+        for &(node, standing) in &standings {
+            let (kind, answers) = (standing.shared.kind, standing.until_ms > cluster.horizon_ms);
             for image in &standing.images {
-                let merged = images.entry((kind, image.digest)).or_default();
-                if node.is_up {
-                    merged.add(image, kind, answers);
-                } else {
-                    merged.add_of_down_node(image);
-                }
+                let key = (Arc::as_ptr(image), kind, node.is_up, answers);
+                equal_images.entry(key).or_insert((image, 0)).1 += 1;
             }
             for (reference, at_ms) in standing.withdrawn.iter().filter(|_| node.is_up) {
                 let latest = withdrawn.entry((kind, reference)).or_insert(0);
                 *latest = (*at_ms).max(*latest);
             }
         }
-        let latest = |time: fn(&RepositoryStanding) -> u64| {
+        let mut images = HashMap::<_, MergedImage<'a>>::new();
+        for ((_, kind, is_up, answers), (image, nodes)) in equal_images {
+            let merged = images.entry((kind, image.digest)).or_default();
+            if is_up {
+                merged.add(image, kind, answers, nodes);
+            } else {
+                merged.add_of_down_node(image);
+            }
+        }
+        let latest = |time: fn(&KeptStanding) -> u64| {
             let times = standings.iter().map(|it| time(it.1));
             times.filter(|at_ms| *at_ms > 0).max()
         };
         let refused_ms = latest(|it| it.refused_ms);
-        let seeds_decline = standings.iter().any(|it| it.0.is_up && it.1.seeds_decline);
+        let seeds_decline = standings
+            .iter()
+            .any(|it| it.0.is_up && it.1.shared.seeds_decline);
         Self {
             is_public: latest(|it| it.public_ms) > refused_ms,
             holders_obstacle: holders_obstacle(&standings),
@@ -97,8 +106,13 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         let mut tags = BTreeMap::<&Tag, Vec<_>>::new();
         for &(node, standing) in &self.standings {
             for tag in &standing.tags {
-                let (records, kind) = (tags.entry(&tag.tag).or_default(), standing.kind);
-                records.push(NodeRecord { node, kind, tag });
+                let record = NodeRecord {
+                    node,
+                    kind: standing.shared.kind,
+                    tag,
+                    is_expired: tag.until_ms <= self.cluster.horizon_ms,
+                };
+                record.add_to(tags.entry(&tag.shared.tag).or_default());
             }
         }
         let of_interest = self.images.iter().filter(|it| it.1.is_of_interest());
@@ -106,9 +120,11 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         let unknown = unknown_image();
         let mut found = Vec::new();
         for (tag, mut records) in tags {
-            let mut named = records.iter().map(|it| it.tag.digest);
+            let mut named = records.iter().map(|it| it.tag.shared.digest);
             if named.any(|it| digests.contains(&it) || it == unknown) {
-                records.sort_by_key(|it| Reverse((it.tag.confirmed_ms, it.tag.digest, it.kind)));
+                records.sort_by_key(|it| {
+                    Reverse((it.tag.confirmed_ms, it.tag.shared.digest, it.kind))
+                });
                 let reference = Reference::Tag(tag.clone());
                 let pull = self.on_any_new_node(|new| self.pull_tag(&reference, &records, new));
                 found.extend(pull.map(|pull| self.conclude(reference, &records, pull)));
@@ -143,7 +159,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
     ) -> Option<PredictedPull> {
         let is_import = |it: &&NodeRecord<'a>| it.kind == Imported && it.node.is_up;
         if let Some(import) = records.iter().find(is_import) {
-            return Some(self.pull_image(Imported, import.tag.digest, new));
+            return Some(self.pull_image(Imported, import.tag.shared.digest, new));
         }
         let gap = match choose_tag(&self.claims(tag, records, new), new.trust) {
             Ok(chosen) => {
@@ -152,7 +168,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             }
             Err(gap) => gap,
         };
-        let (kind, digest) = records.first().map(|it| (it.kind, it.tag.digest))?;
+        let (kind, digest) = records.first().map(|it| (it.kind, it.tag.shared.digest))?;
         let obstacle = match gap {
             TagGap::Withdrawn => Obstacle::Withdrawn,
             TagGap::Unknown if self.withdrawn.contains_key(&(kind, tag)) => Obstacle::Withdrawn,
@@ -176,15 +192,9 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         new: NewNode,
     ) -> Vec<(ClaimSource, TagClaim)> {
         let is_asked_for = |kind| kind == Public || kind == Private && new.lists;
-        let mut claims = Vec::new();
-        for record in records {
-            let claim = record.claim(self.cluster.horizon_ms);
-            // Two nodes vouch as well as thousands, with which the choice would take seconds.
-            let alike = claims.iter().filter(|it| is_alike(it, &claim));
-            if record.node.is_up && is_asked_for(record.kind) && alike.count() < 2 {
-                claims.push(claim);
-            }
-        }
+        let asked = records
+            .iter()
+            .filter(|it| it.node.is_up && is_asked_for(it.kind));
         let withdrawn_ms = |kind| self.withdrawn.get(&(kind, tag)).copied();
         // In a public repository, an anonymous client's 404 also outranks containerd's names, whose time is 0.
         let of_names = withdrawn_ms(Public).filter(|_| self.is_public).map(|_| 0);
@@ -198,7 +208,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         let withdrawals = withdrawals.into_iter().filter_map(|(at_ms, is_private)| {
             at_ms.map(|at_ms| TagClaim::Withdrawal { at_ms, is_private })
         });
-        let records = claims.into_iter().map(|it| (it.0, TagClaim::Record(it.1)));
+        let records = asked.map(NodeRecord::claim);
         // A seed learns of a withdrawal soon after a mirror.
         Vec::from_iter(records.chain(withdrawals.map(|it| (ClaimSource::Seed, it))))
     }
@@ -259,10 +269,17 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         pull: PredictedPull,
     ) -> NameForecast {
         let (kind, digest) = (pull.kind, pull.digest);
-        let digests = BTreeSet::from_iter(records.iter().map(|it| it.tag.digest).chain([digest]));
+        let digests = BTreeSet::from_iter(
+            records
+                .iter()
+                .map(|it| it.tag.shared.digest)
+                .chain([digest]),
+        );
         let image = self.images.get(&(kind, digest));
         let is_blocked = image.is_some_and(|it| it.is_blocked)
-            || records.iter().any(|it| it.node.is_up && it.tag.is_blocked);
+            || records
+                .iter()
+                .any(|it| it.node.is_up && it.tag.shared.is_blocked);
         // No registry has sent or refused such an image, which is therefore not known to be private.
         let preloaded = image
             .filter(|_| kind == Private && self.refused_ms.is_none())
@@ -298,39 +315,53 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
 }
 
 impl NodeRecord<'_> {
-    fn claim(&self, horizon_ms: u64) -> (ClaimSource, ClaimedRecord) {
+    /// Keeps the two newest of records that differ only in their times: two nodes vouch as well as thousands.
+    fn add_to(self, records: &mut Vec<Self>) {
+        let origin = |it: &Self| (it.kind, it.is_expired, it.node.is_up, it.node.is_seed());
+        let times = |it: &Self| (it.tag.confirmed_ms, it.tag.renewed_ms);
+        let mut alike = records
+            .iter_mut()
+            .filter(|it| it.tag.shared == self.tag.shared && origin(it) == origin(&self));
+        let (Some(one), Some(other)) = (alike.next(), alike.next()) else {
+            return records.push(self);
+        };
+        let older = if times(one) < times(other) {
+            one
+        } else {
+            other
+        };
+        if times(older) < times(&self) {
+            *older = self;
+        }
+    }
+
+    fn claim(&self) -> (ClaimSource, TagClaim) {
         let source = if self.node.is_seed() {
             ClaimSource::Seed
         } else {
             ClaimSource::Mirror
         };
         let record = ClaimedRecord {
-            digest: self.tag.digest,
+            digest: self.tag.shared.digest,
             pulled_ms: self.tag.confirmed_ms,
             seen_ms: self.tag.confirmed_ms.max(self.tag.renewed_ms),
-            weight: match self.tag.vouches {
-                _ if self.tag.until_ms <= horizon_ms => RecordWeight::Expired,
+            weight: match self.tag.shared.vouches {
+                _ if self.is_expired => RecordWeight::Expired,
                 true => RecordWeight::Vouching,
                 false => RecordWeight::Unvouched,
             },
             is_private: self.kind == Private,
-            hides_public: self.tag.hides_public,
+            hides_public: self.tag.shared.hides_public,
         };
-        (source, record)
+        (source, TagClaim::Record(record))
     }
 }
 
-/// Whether two claims differ only in their times.
-fn is_alike(one: &(ClaimSource, ClaimedRecord), other: &(ClaimSource, ClaimedRecord)) -> bool {
-    let timeless = |it: ClaimedRecord| (it.digest, it.weight, it.is_private, it.hides_public);
-    one.0 == other.0 && timeless(one.1) == timeless(other.1)
-}
-
 fn holders_obstacle(standings: &[NodeStanding<'_>]) -> Option<Obstacle> {
-    let private = || standings.iter().filter(|it| it.1.kind == Private);
-    if private().any(|it| it.1.is_kept_on_node) {
+    let private = || standings.iter().filter(|it| it.1.shared.kind == Private);
+    if private().any(|it| it.1.shared.is_kept_on_node) {
         Some(Obstacle::KeptOnNode)
-    } else if private().all(|it| it.1.is_never_answered) {
+    } else if private().all(|it| it.1.shared.is_never_answered) {
         Some(Obstacle::NeverAnswered)
     } else {
         let is_closed = private().all(|it| it.1.until_ms == 0);

@@ -544,6 +544,8 @@ fn a_name_with_a_tag_matches_exactly_and_viewers_get_no_private_name() {
         (".test", 2),
         ("s.test:5000", 1),
         (&format!("team/app:x@{digest}"), 1),
+        (&format!("app@{digest}"), 1),
+        ("v10", 1),
     ] {
         assert_eq!(ask(name, Visibility::All).images, images, "{name}");
     }
@@ -558,6 +560,34 @@ fn a_name_with_a_tag_matches_exactly_and_viewers_get_no_private_name() {
     assert_eq!(
         ask("r.test/team/app:v10", Visibility::Public).verdict,
         OutageVerdict::Yes
+    );
+}
+
+#[test]
+fn nodes_that_share_their_entries_count_one_by_one_with_their_own_times() {
+    let mut shared = crate::images::shared_entries::SharedEntries::default();
+    let mut sharing = |id: &str, version, confirmed_ms| {
+        let mut standing = holding(APP, Public, version);
+        standing.tags[0].confirmed_ms = confirmed_ms;
+        let mut node = node(id, None, [standing]);
+        let report = node.report.as_ref().unwrap().unpack();
+        node.report = Some(Arc::new(KeptReport::new(report, &mut shared)));
+        node
+    };
+    // Only the two newest records of the first image outrank those of the second.
+    let of_first = [("a", 1), ("b", 9), ("c", 2), ("d", 8), ("e", 3)];
+    let mut nodes = Vec::from(of_first.map(|(id, at_ms)| sharing(id, 1, at_ms)));
+    nodes.extend([
+        sharing("f", 2, 5),
+        sharing("g", 2, 6),
+        down(sharing("h", 1, 4)),
+    ]);
+    let items = forecast(&question(nodes)).items;
+    let tagged = items.iter().find(|it| it.image == APP).unwrap();
+    let first = holding(APP, Public, 1).images[0].digest.to_string();
+    assert_eq!(
+        (&tagged.digest, tagged.verdict, tagged.holders),
+        (&first, OutageVerdict::Yes, 5)
     );
 }
 
