@@ -36,6 +36,7 @@ mod paths;
 mod pins;
 mod pull_source;
 mod pulls;
+mod registry_flags;
 mod rollout;
 mod rules;
 mod savings;

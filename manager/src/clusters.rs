@@ -30,7 +30,6 @@ pub mod assignment;
 mod destinations;
 pub mod passwords;
 mod rules;
-pub mod settings;
 #[cfg(test)]
 mod tests;
 

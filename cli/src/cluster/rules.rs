@@ -1,8 +1,5 @@
 //! `darner cluster show|limit|block|registry`: the settings for the nodes of a cluster.
 
-use std::path::PathBuf;
-use std::time::Duration;
-
 use clap::{ArgGroup, Args};
 use darner_api::clusters::{RegistryRule, StoredCluster};
 use darner_proto::blocked::Blocked;
@@ -15,6 +12,7 @@ use super::cluster_document::{CLUSTERS, cluster_names, edit};
 use super::collection::ApiSession;
 use super::login::read_password;
 use super::output::print_line;
+use super::registry_flags::RegistryFlags;
 use super::table::ColumnFit::Keep;
 use super::table::{ApiTable, CliTable, column};
 use super::with_json::{WithJson, set_field};
@@ -80,37 +78,8 @@ pub(crate) struct ClusterRegistryArgs {
     name: String,
     /// Name of the registry, as in the names of images
     registry: String,
-    /// Its address: https://host[:port][/prefix]
-    #[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
-    #[arg(long)]
-    url: Option<String>,
-    /// A registry with the same content, which is asked first; several are asked in this order
-    #[arg(long = "mirror", value_name = "URL")]
-    mirrors: Vec<String>,
-    /// Address of its token service, if that is on another host
-    #[arg(long, value_name = "URL")]
-    token_service: Option<String>,
-    /// File with the CA certificates to trust instead of the system's (PEM)
-    #[arg(long, value_name = "FILE")]
-    ca: Option<PathBuf>,
-    /// How long the registry's answer for a tag is fresh, such as 60s; 0s asks every time
-    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
-    tag_ttl: Option<Duration>,
-    /// How long a tag is served while the registry cannot be reached
-    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
-    tag_stale: Option<Duration>,
-    /// How long nodes serve what they have after the registry has removed it, such as 30d
-    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
-    keep_removed: Option<Duration>,
-    /// Maximum number of connections of each node
-    #[arg(long, value_name = "COUNT")]
-    max_connections: Option<u32>,
-    /// Account that seeds use; its password is read from standard input, and an empty line keeps the stored one
-    #[arg(long, value_name = "NAME")]
-    username: Option<String>,
-    /// Keep its private content on the node that read it
-    #[arg(long)]
-    keep_private_on_node: bool,
+    #[command(flatten)]
+    settings: RegistryFlags,
     /// Add it with default settings, which is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
     #[arg(long)]
     defaults: bool,
@@ -175,10 +144,8 @@ impl ClusterRegistryArgs {
             (false, Some(rule)) => Some(rule),
             (false, None) => return self.show(api).await,
         };
-        let password = match &self.username {
-            Some(_) if !self.remove => Some(read_password("Password")?),
-            _ => None,
-        };
+        let user = rule.as_ref().and_then(|it| it.username.as_ref());
+        let password = user.map(|_| read_password("Password")).transpose()?;
         let edited = edit(api, &self.name, |stored, cluster| {
             let mut upstreams = registries(stored);
             upstreams.retain(|known| !self.is_about(known));
@@ -213,26 +180,7 @@ impl ClusterRegistryArgs {
 
     /// The rule to set; `None` if only the registry's name was given.
     fn rule(&self) -> Result<Option<RegistryRule>, ClientError> {
-        let read = |path: &PathBuf| {
-            let read = darner_service::pem::read(path);
-            read.map_err(|error| ClientError::Usage(format!("{} {error}", path.display())))
-        };
-        let ca = self.ca.as_ref().map(read).transpose()?;
-        // The manager refuses times far below `u32::MAX`, and names its limit.
-        let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-        let mut rule = RegistryRule {
-            registry: String::new(),
-            url: self.url.clone(),
-            token_service: self.token_service.clone(),
-            mirrors: self.mirrors.clone(),
-            ca,
-            tag_ttl_seconds: self.tag_ttl.map(seconds),
-            tag_stale_seconds: self.tag_stale.map(seconds),
-            keep_removed_seconds: self.keep_removed.map(seconds),
-            max_connections: self.max_connections,
-            username: self.username.clone(),
-            keep_private_on_node: self.keep_private_on_node,
-        };
+        let mut rule = self.settings.rule()?;
         let has_settings = rule != RegistryRule::default();
         rule.registry.clone_from(&self.registry);
         Ok((self.defaults || has_settings).then_some(rule))

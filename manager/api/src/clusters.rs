@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::name::Name;
+pub use registry::{REGISTRY_SETTINGS, RegistryRule, RegistrySetting, SettingValue};
+
+mod registry;
 
 /// A new cluster.
 #[derive(Debug, Serialize, Deserialize)]
@@ -134,61 +137,6 @@ pub struct NodeRules {
     /// tag or revision blocks all of them. Each is stored with its full name.
     #[cfg_attr(feature = "schema", schema(max_items = 1024))]
     pub blocked: Vec<String>,
-}
-
-// The aliases are the keys of `[[upstream]]` in a node's settings.
-/// A registry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-pub struct RegistryRule {
-    /// The name that clients use, or a pattern such as `*.dkr.ecr.us-east-1.amazonaws.com`.
-    #[serde(alias = "name")]
-    pub registry: String,
-    /// `https://host[:port][/prefix]` or `http://`. Optional for well-known registries. A pattern
-    /// has neither URL nor mirrors.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub url: Option<String>,
-    /// Registries with the same content, tried in this order before `url`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schema(max_items = 4))]
-    pub mirrors: Vec<String>,
-    /// The address of its token service, if not at its own host; credentials are sent there too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub token_service: Option<String>,
-    /// CA certificates to trust in place of the system's, PEM.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ca: Option<String>,
-    /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schema(maximum = 86400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    #[serde(alias = "tag_ttl")]
-    pub tag_ttl_seconds: Option<u32>,
-    /// For how many seconds a stale tag is still served while the registry is unreachable. Default
-    /// 86400.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schema(maximum = 31622400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    #[serde(alias = "tag_stale")]
-    pub tag_stale_seconds: Option<u32>,
-    /// For how many seconds content that the registry has removed is still served from the nodes.
-    /// Default 0: not at all.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schema(maximum = 31622400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    #[serde(alias = "keep_removed")]
-    pub keep_removed_seconds: Option<u32>,
-    /// Concurrent connections of one node. Default 16, for seeds 64.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schema(minimum = 1, maximum = 1024))]
-    pub max_connections: Option<u32>,
-    /// The user that seeds log in as; its password is given beside the document and is never shown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub username: Option<String>,
-    /// Private content of this registry stays on the node that read it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keep_private_on_node: bool,
 }
 
 /// Bandwidth of one node in bytes per second; unlimited where left out.

@@ -139,7 +139,8 @@ fn limits(limits: &NodeLimits) -> Result<wire::LimitRules, Invalid> {
 
 #[cfg(test)]
 mod tests {
-    use darner_api::clusters::GivenPasswords;
+    use darner_api::clusters::{GivenPasswords, REGISTRY_SETTINGS, SettingValue};
+    use serde_json::json;
 
     use super::*;
 
@@ -189,6 +190,28 @@ mod tests {
             rule.url = None;
         });
         assert!(compile(&alike, &RegistryPasswords::default()).is_ok());
+    }
+
+    #[test]
+    fn each_setting_has_its_key_in_the_api_and_reaches_the_nodes() {
+        let passwords = given(r#"{"r.example": "secret"}"#);
+        let for_nodes = |rule: serde_json::Value| {
+            upstream(&serde_json::from_value(rule).unwrap(), &passwords).unwrap()
+        };
+        let plain = for_nodes(json!({ "name": "r.example" }));
+        for setting in REGISTRY_SETTINGS {
+            let value = match (setting.value)(&mut RegistryRule::default()) {
+                SettingValue::Url(_) | SettingValue::Certificates(_) | SettingValue::User(_) => {
+                    json!("text")
+                }
+                SettingValue::Urls(_) => json!(["text"]),
+                SettingValue::Seconds(_) => json!("7s"),
+                SettingValue::Count(_) => json!(7),
+                SettingValue::Switch(_) => json!(true),
+            };
+            let rule = for_nodes(json!({ "name": "r.example", setting.key(): value }));
+            assert_ne!(rule, plain, "{}", setting.key());
+        }
     }
 
     #[test]

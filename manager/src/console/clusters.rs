@@ -10,7 +10,10 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use darner_api::clusters::{ClusterSettings, MemberRule, NewCluster, RegistryRule, StoredCluster};
+use darner_api::clusters::{
+    ClusterSettings, MemberRule, NewCluster, REGISTRY_SETTINGS, RegistryRule, RegistrySetting,
+    SettingValue, StoredCluster,
+};
 use darner_api::name::Name;
 use darner_service::values;
 use maud::{Markup, html};
@@ -169,10 +172,8 @@ fn tags(rule: &RegistryRule) -> String {
         ("removed content kept for", rule.keep_removed_seconds),
     ];
     let parts = times.into_iter();
-    let parts = parts.filter_map(|(what, seconds)| {
-        let time = Duration::from_secs(seconds?.into());
-        Some(format!("{what} {}", values::show_duration(time)))
-    });
+    let parts =
+        parts.filter_map(|(what, seconds)| Some(format!("{what} {}", shown_seconds(seconds?))));
     text::list(&Vec::from_iter(parts))
 }
 
@@ -218,55 +219,40 @@ fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -
     }
 }
 
-fn registry(rule: &RegistryRule) -> Vec<FormField> {
-    let time = |seconds: Option<u32>| {
-        seconds.map(|it| values::show_duration(Duration::from_secs(it.into())))
-    };
-    vec![
-        FormField::text("registry", "Registry")
-            .value(&rule.registry)
-            .required()
-            .hint("the name that clients use"),
-        FormField::text("url", "URL")
-            .optional_value(rule.url.as_ref())
-            .hint("https://host[:port][/prefix]; not needed for well-known registries"),
-        FormField::lines("mirrors", "Mirrors, one per line")
-            .value(rule.mirrors.join("\n"))
-            .hint("URLs that are tried first, in this order"),
-        FormField::text("token_service", "Token service")
-            .optional_value(rule.token_service.as_ref())
-            .hint("its URL, if it is not at the registry's own host"),
-        FormField::lines("ca", "CA certificates, PEM").optional_value(rule.ca.as_ref()),
-        FormField::text("tag_ttl", "Time that a tag stays fresh")
-            .optional_value(time(rule.tag_ttl_seconds))
-            .hint("such as 60s; at most a day"),
-        FormField::text(
-            "tag_stale",
-            "Time that a stale tag is served while the registry is unreachable",
-        )
-        .optional_value(time(rule.tag_stale_seconds))
-        .hint("such as 24h"),
-        FormField::text(
-            "keep_removed",
-            "Time that content removed from the registry is still served",
-        )
-        .optional_value(time(rule.keep_removed_seconds))
-        .hint("such as 30d"),
-        FormField::number(
-            "max_connections",
-            "Maximum connections of a node",
-            "1",
-            "1024",
-        )
-        .optional_value(rule.max_connections),
-        FormField::text("username", "User that seeds log in as")
-            .optional_value(rule.username.as_ref()),
-        FormField::new_password("password", "Password of that user")
-            .hint("may be empty if URL and user stay the same; it is not shown again"),
-        FormField::checkbox("keep_private_on_node", "Keep private content on its node")
-            .optional_value(rule.keep_private_on_node.then_some("on"))
-            .hint("every node then reads private images from the registry"),
-    ]
+fn registry(mut rule: RegistryRule) -> Vec<FormField> {
+    let name = FormField::text("registry", "Registry").value(&rule.registry);
+    let mut fields = vec![name.required().hint("The name that clients use")];
+    for setting in REGISTRY_SETTINGS {
+        let (key, label, value) = (setting.key(), setting.label, (setting.value)(&mut rule));
+        let field = match &value {
+            SettingValue::Url(text) | SettingValue::User(text) => {
+                FormField::text(key, label).optional_value(text.as_ref())
+            }
+            SettingValue::Urls(urls) => FormField::lines(key, label).value(urls.join("\n")),
+            SettingValue::Certificates(pem) => {
+                FormField::lines(key, label).optional_value(pem.as_ref())
+            }
+            SettingValue::Seconds(seconds) => {
+                FormField::text(key, label).optional_value(seconds.map(shown_seconds))
+            }
+            SettingValue::Count(count) => {
+                FormField::number(key, label, "1", "1024").optional_value(**count)
+            }
+            SettingValue::Switch(is_on) => {
+                FormField::checkbox(key, label).optional_value(is_on.then_some("on"))
+            }
+        };
+        fields.push(field.hint(setting.help));
+        if let SettingValue::User(_) = value {
+            let hint = "May be empty if URL and user stay the same; it is not shown again";
+            fields.push(FormField::new_password("password", "Password of that user").hint(hint));
+        }
+    }
+    fields
+}
+
+fn shown_seconds(seconds: u32) -> String {
+    values::show_duration(Duration::from_secs(seconds.into()))
 }
 
 fn rule_for<'a>(cluster: &'a ClusterSettings, registry: &str) -> Option<&'a RegistryRule> {
@@ -370,11 +356,6 @@ fn rate(
     }
 }
 
-fn seconds(submitted: &SubmittedForm, name: &str) -> Result<Option<u32>, Problem> {
-    let time = submitted.typed(name, values::seconds)?;
-    Ok(time.map(|time| time.as_secs().try_into().unwrap_or(u32::MAX)))
-}
-
 fn lines(submitted: &SubmittedForm, name: &str) -> Vec<String> {
     let lines = submitted
         .get(name)
@@ -405,19 +386,27 @@ fn members_of(submitted: &SubmittedForm) -> Result<(u32, MemberRule), Problem> {
 }
 
 fn registry_of(submitted: &SubmittedForm) -> Result<RegistryRule, Problem> {
-    Ok(RegistryRule {
+    let mut rule = RegistryRule {
         registry: submitted.get("registry").to_owned(),
-        url: given(submitted, "url"),
-        mirrors: lines(submitted, "mirrors"),
-        token_service: given(submitted, "token_service"),
-        ca: given(submitted, "ca"),
-        tag_ttl_seconds: seconds(submitted, "tag_ttl")?,
-        tag_stale_seconds: seconds(submitted, "tag_stale")?,
-        keep_removed_seconds: seconds(submitted, "keep_removed")?,
-        max_connections: submitted.optional("max_connections")?,
-        username: given(submitted, "username"),
-        keep_private_on_node: given(submitted, "keep_private_on_node").is_some(),
-    })
+        ..RegistryRule::default()
+    };
+    for setting in REGISTRY_SETTINGS {
+        let key = setting.key();
+        match (setting.value)(&mut rule) {
+            SettingValue::Url(text)
+            | SettingValue::User(text)
+            | SettingValue::Certificates(text) => *text = given(submitted, key),
+            SettingValue::Urls(urls) => *urls = lines(submitted, key),
+            SettingValue::Seconds(seconds) => {
+                *seconds = submitted
+                    .typed(key, values::seconds)?
+                    .map(RegistrySetting::seconds)
+            }
+            SettingValue::Count(count) => *count = submitted.optional(key)?,
+            SettingValue::Switch(is_on) => *is_on = given(submitted, key).is_some(),
+        }
+    }
+    Ok(rule)
 }
 
 fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
@@ -497,7 +486,7 @@ impl ClusterPart {
             Self::Blocked => ("blocked", blocked(cluster), cluster.rules.blocked.join(" ")),
             Self::Registry | Self::NoRegistry => {
                 let rule = rule_for(cluster, edited).cloned().unwrap_or_default();
-                ("registries", registry(&rule), rule.registry)
+                ("registries", registry(rule.clone()), rule.registry)
             }
         };
         ConsoleForm::new(format!("{AT}/{name}/{part}"), "Save")
