@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::oci::ImageName;
+use darner_service::identity::ProcessIdentity;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::authority::Authority;
 use crate::authority::join_address::JoinAddress;
+use crate::authority::seal::Seal;
 use crate::clusters::Clusters;
 use crate::database::ManagerDatabase;
 use crate::figures::NodeCounterTracker;
@@ -22,7 +24,7 @@ use crate::hooks::Hooks;
 use crate::images::ImageCatalogHandle;
 use crate::imports::Imports;
 use crate::jobs::Jobs;
-use crate::jobs::pins::Pins;
+use crate::jobs::pins::{ConfiguredPins, Pins};
 use crate::jobs::schedules::Schedules;
 use crate::kubernetes::mirror_pods::MirrorPods;
 use crate::members::Members;
@@ -69,7 +71,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an operation waits for nodes. It leaves time for the response.
 const MAX_WAIT: Duration = RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(3));
 
-/// The state of all operations.
+/// The state of all operations, which the gRPC services share.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     pub(crate) members: Members,
@@ -110,66 +112,36 @@ pub(crate) struct Api {
     pub(crate) shutdown: ProcessShutdown,
 }
 
-/// The parts that an [`Api`] is made of.
-#[derive(Debug)]
-pub(crate) struct ApiParts {
-    pub(crate) members: Members,
-    /// The clusters that members are divided into.
-    pub(crate) clusters: Clusters,
-    /// Jobs that load content ahead of time.
-    pub(crate) jobs: Jobs,
-    pub(crate) pins: Pins,
-    /// Webhooks that create jobs.
-    pub(crate) hooks: Hooks,
-    pub(crate) counters: NodeCounterTracker,
-    pub(crate) images: ImageCatalogHandle,
-    pub(crate) removals: Removals,
-    /// Running downloads between nodes.
-    pub(crate) swarms: SwarmsCache,
-    /// The certificate authority; `None` in plain-text clusters.
-    pub(crate) authority: Option<Authority>,
-    /// The database, for accounts, tokens and the audit log.
-    pub(crate) database: ManagerDatabase,
-    pub(crate) passwords: PasswordHasher,
-    /// Login with an identity provider, if configured.
-    pub(crate) oidc: Option<OidcLogin>,
-}
-
 impl Api {
-    pub(crate) fn new(parts: ApiParts, shutdown: ProcessShutdown) -> Self {
-        let ApiParts {
-            members,
-            clusters,
-            jobs,
-            pins,
-            hooks,
-            counters,
-            images,
-            removals,
-            swarms,
-            authority,
-            database,
-            passwords,
-            oidc,
-        } = parts;
+    /// Without a CA, an identity provider or pins from the settings. `seal` encrypts the secrets in the database.
+    pub(crate) fn new(
+        database: ManagerDatabase,
+        members: Members,
+        identity: ProcessIdentity,
+        passwords: PasswordHasher,
+        seal: Option<Arc<Seal>>,
+        shutdown: ProcessShutdown,
+    ) -> Self {
+        let jobs = Jobs::new(database.clone(), members.clone());
+        let images = ImageCatalogHandle::default();
         Self {
+            clusters: Clusters::new(database.clone(), members.clone(), seal.clone()),
+            schedules: Schedules::new(database.clone(), jobs.clone()),
+            pins: Pins::new(database.clone(), jobs.clone(), ConfiguredPins::default()),
+            hooks: Hooks::new(database.clone(), jobs.clone(), seal),
+            counters: NodeCounterTracker::new(members.keys()),
             imports: Imports::new(database.clone(), members.clone()),
-            members,
-            clusters,
             pulls: PullHistory::new(database.clone(), images.clone()),
             sites: ReportedSites::default(),
-            schedules: Schedules::new(database.clone(), jobs.clone()),
+            removals: Removals::new(database.clone(), members.clone()),
+            swarms: SwarmsCache::new(members.clone(), identity),
+            members,
             jobs,
-            pins,
-            hooks,
-            counters,
             images,
-            removals,
-            swarms,
-            authority,
             database,
             passwords,
-            oidc,
+            authority: None,
+            oidc: None,
             join_address: JoinAddress::default(),
             is_temporary: false,
             mirror_image: None,

@@ -27,17 +27,12 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use crate::authority::{self, Authority};
-use crate::figures::NodeCounterTracker;
-use crate::images::ImageCatalogHandle;
-use crate::imports::Imports;
-use crate::jobs::Jobs;
+use crate::authority;
 use crate::members::{ConfigurationWatch, Members};
 use crate::membership::{MAX_MIRRORS, MemberKey, MembershipRefusal};
 use crate::metrics::ManagerMetrics;
+use crate::operations::Api;
 use crate::pulls::writer::PullReportQueue;
-use crate::removals::Removals;
-use crate::sites::ReportedSites;
 
 mod catalog;
 mod pulls;
@@ -68,106 +63,64 @@ const MEMBERS: &[PeerRole] = &[
 ];
 
 #[derive(Debug)]
-struct ManagerService {
-    members: Members,
-    jobs: Jobs,
-    counters: NodeCounterTracker,
-    images: ImageCatalogHandle,
-    imports: Imports,
-    removals: Removals,
+pub(crate) struct ManagerService {
+    api: Arc<Api>,
     colocated: ColocatedRoles,
     watchers: Arc<Semaphore>,
     metrics: ManagerMetrics,
-    shutdown: ProcessShutdown,
-}
-
-/// What the gRPC services work on.
-#[derive(Debug)]
-pub(crate) struct RpcParts {
-    pub(crate) identity: ProcessIdentity,
-    /// The certificate authority; `None` in plain-text clusters.
-    pub(crate) authority: Option<Authority>,
-    pub(crate) members: Members,
-    pub(crate) jobs: Jobs,
-    pub(crate) removals: Removals,
-    pub(crate) counters: NodeCounterTracker,
-    pub(crate) images: ImageCatalogHandle,
-    pub(crate) imports: Imports,
-    pub(crate) pull_reports: PullReportQueue,
-    pub(crate) sites: ReportedSites,
-    pub(crate) colocated: ColocatedRoles,
-    pub(crate) metrics: ManagerMetrics,
-}
-
-/// Serves members until the process drains and running requests are done.
-pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: ProcessShutdown) {
-    let RpcParts {
-        identity,
-        authority,
-        members,
-        jobs,
-        removals,
-        counters,
-        images,
-        imports,
-        pull_reports,
-        sites,
-        colocated,
-        metrics,
-    } = parts;
-    let pulls = pulls::PullsService {
-        reports: pull_reports,
-        sites,
-    };
-    let catalog = catalog::CatalogService {
-        images: images.clone(),
-        imports: imports.clone(),
-        members: members.clone(),
-    };
-    let authority = AuthorityServer::new(authority::rpc::AuthorityService {
-        authority,
-        members: members.clone(),
-    });
-    let authority = authority.max_decoding_message_size(MAX_MESSAGE);
-    let rpc = ManagerService {
-        members,
-        jobs,
-        counters,
-        images,
-        imports,
-        removals,
-        colocated,
-        watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
-        metrics,
-        shutdown: shutdown.clone(),
-    };
-    let service = ManagerServer::new(rpc).max_decoding_message_size(MAX_MESSAGE);
-    let policy = AcceptPolicy {
-        identity,
-        callers: AcceptedCallers::Joining,
-        roles: MEMBERS,
-    };
-    let server = Server::builder()
-        .timeout(REQUEST_TIMEOUT)
-        .max_concurrent_streams(STREAMS_PER_CONNECTION)
-        .http2_keepalive_interval(Some(PROBE_INTERVAL))
-        .http2_keepalive_timeout(Some(PROBE_INTERVAL));
-    let routes = Routes::new(service)
-        .add_service(authority)
-        .add_service(catalog.into_server())
-        .add_service(pulls.into_server());
-    let serving = listener.serve_grpc(server, routes, policy, &shutdown);
-    let ended = shutdown.cancellation().run_until_cancelled_owned(serving);
-    if let Some(Err(error)) = ended.await {
-        tracing::error!(%error, "the manager's listener ended");
-    }
 }
 
 impl ManagerService {
+    pub(crate) fn new(api: Arc<Api>, colocated: ColocatedRoles, metrics: ManagerMetrics) -> Self {
+        Self {
+            api,
+            colocated,
+            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
+            metrics,
+        }
+    }
+
+    /// Serves members with all gRPC services, until the process drains and running requests are done.
+    pub(crate) async fn serve(
+        self,
+        listener: Listener,
+        identity: ProcessIdentity,
+        reports: PullReportQueue,
+    ) {
+        let api = self.api.clone();
+        let sites = api.sites.clone();
+        let authority = AuthorityServer::new(authority::rpc::AuthorityService {
+            authority: api.authority.clone(),
+            members: api.members.clone(),
+        });
+        let routes = Routes::new(ManagerServer::new(self).max_decoding_message_size(MAX_MESSAGE))
+            .add_service(authority.max_decoding_message_size(MAX_MESSAGE))
+            .add_service(catalog::CatalogService(api.clone()).into_server())
+            .add_service(pulls::PullsService { reports, sites }.into_server());
+        let policy = AcceptPolicy {
+            identity,
+            callers: AcceptedCallers::Joining,
+            roles: MEMBERS,
+        };
+        let server = Server::builder()
+            .timeout(REQUEST_TIMEOUT)
+            .max_concurrent_streams(STREAMS_PER_CONNECTION)
+            .http2_keepalive_interval(Some(PROBE_INTERVAL))
+            .http2_keepalive_timeout(Some(PROBE_INTERVAL));
+        let serving = listener.serve_grpc(server, routes, policy, &api.shutdown);
+        let ended = api
+            .shutdown
+            .cancellation()
+            .run_until_cancelled_owned(serving);
+        if let Some(Err(error)) = ended.await {
+            tracing::error!(%error, "the manager's listener ended");
+        }
+    }
+
     /// Takes in a member's counters. Invalid ones are ignored; the member stays.
     fn count(&self, key: MemberKey, reported: wire::Figures) {
         match Figures::try_from(reported) {
-            Ok(figures) => self.counters.report(key, figures),
+            Ok(figures) => self.api.counters.report(key, figures),
             Err(error) => tracing::debug!(host = %key.id, %error, "invalid counters from a member"),
         }
     }
@@ -192,8 +145,8 @@ impl Manager for ManagerService {
         let host = Host::try_from(host)?;
         caller.require_host(&host)?;
         tracing::info!(host = %host.id, role = %host.role, address = host.address, "registered");
-        self.jobs.registered(&MemberKey::of(&host));
-        let interval = self.members.register(host).map_err(refused)?;
+        self.api.jobs.registered(&MemberKey::of(&host));
+        let interval = self.api.members.register(host).map_err(refused)?;
         Ok(Response::new(wire::RegisterReply {
             protocol: PROTOCOL,
             keep_alive_ms: ms(interval),
@@ -210,36 +163,39 @@ impl Manager for ManagerService {
         let reports = request.reports.into_iter().take(MAX_ORDERS);
         let reports: Result<Vec<_>, _> = reports.map(OrderReport::try_from).collect();
         let reports = reports?;
-        let interval = self.members.keep_alive(key.clone());
+        let interval = self.api.members.keep_alive(key.clone());
         let known = interval.is_some();
         if let (true, Some(reported)) = (known, request.figures) {
             self.count(key.clone(), reported);
         }
         if known {
             let shortcomings = shortcoming::from_wire(request.shortcomings);
-            self.counters.report_shortcomings(key.clone(), shortcomings);
+            self.api
+                .counters
+                .report_shortcomings(key.clone(), shortcomings);
         }
-        if self.removals.is_news(&key, request.removed) {
-            self.jobs.repeat_pins(&key);
+        if self.api.removals.is_news(&key, request.removed) {
+            self.api.jobs.repeat_pins(&key);
         }
         let removals = if known {
-            self.removals.keep_alive(&key, request.removed)
+            self.api.removals.keep_alive(&key, request.removed)
         } else {
             Vec::new()
         };
         let orders = if known {
-            self.jobs.keep_alive(&key, reports).await
+            self.api.jobs.keep_alive(&key, reports).await
         } else {
             Vec::new()
         };
         Ok(Response::new(wire::KeepAliveReply {
             known,
             orders: orders.iter().map(Into::into).collect(),
-            pins: self.jobs.pins_of(&key),
+            pins: self.api.jobs.pins_of(&key),
             imports: self
+                .api
                 .imports
                 .keep_alive(&key, request.imports.filter(|_| known)),
-            holdings: self.images.sequence(&key),
+            holdings: self.api.images.sequence(&key),
             removals: removals.iter().map(Into::into).collect(),
             keep_alive_ms: interval.map_or(0, ms),
         }))
@@ -253,10 +209,10 @@ impl Manager for ManagerService {
         let request = request.into_inner();
         let key = member_key(&caller, &request.id, request.role())?;
         tracing::info!(host = %key.id, role = %key.role, "deregistered");
-        self.counters.mark_stopped(&key);
-        self.members.deregister(key.clone());
+        self.api.counters.mark_stopped(&key);
+        self.api.members.deregister(key.clone());
         if request.for_good && key.role != Role::Scheduler {
-            self.members.leave(key.id, "darner leave");
+            self.api.members.leave(key.id, "darner leave");
         }
         Ok(Response::new(wire::DeregisterReply {}))
     }
@@ -278,17 +234,21 @@ impl Manager for ManagerService {
                 "{MAX_WATCHERS} members are subscribed to the configuration already"
             ))
         })?;
-        let watching = self.members.watch(request.known_version).map_err(refused)?;
+        let watching = self
+            .api
+            .members
+            .watch(request.known_version)
+            .map_err(refused)?;
         let (known, waits) = (request.known_version, watching.waits);
         tracing::debug!(host = %id, known, waits, "watching");
         let watcher = Watcher {
             watching,
-            members: self.members.clone(),
+            members: self.api.members.clone(),
             host,
             is_seed,
             addresses,
             first: true,
-            shutdown: self.shutdown.clone(),
+            shutdown: self.api.shutdown.clone(),
             _counted: CountedWatcher::new(self.metrics.watchers.clone(), permit),
         };
         Ok(Response::new(watcher.into_stream()))

@@ -26,26 +26,20 @@ use crate::api::tls::{Tls, TlsError, TlsFiles};
 use crate::authority::join_address::JoinAddress;
 use crate::authority::seal::Seal;
 use crate::authority::{Authority, ClusterAuthorityError};
-use crate::clusters::{ClusterError, Clusters};
+use crate::clusters::ClusterError;
 use crate::database::members::{StoredMembers, departures};
 use crate::database::members_writer::MembersWriter;
 use crate::database::{DatabaseError, DatabaseLocation, ManagerDatabase};
-use crate::figures::NodeCounterTracker;
 use crate::figures::history_file::HistoryFile;
-use crate::hooks::Hooks;
-use crate::images::ImageCatalogHandle;
-use crate::jobs::Jobs;
 use crate::jobs::pins::{ConfiguredPins, Pins};
 use crate::members::Members;
 use crate::membership::Timing;
 use crate::metrics::ManagerMetrics;
 use crate::oidc::{OidcLogin, ProviderError};
-use crate::operations::{self, Api, ApiParts};
+use crate::operations::{self, Api};
 use crate::pulls::metrics::PullReportMetrics;
 use crate::pulls::wait_writer::PodWaitWriter;
 use crate::pulls::writer::PullReportWriter;
-use crate::removals::Removals;
-use crate::swarms::SwarmsCache;
 use crate::users::credentials;
 use crate::users::local::{LocalAccountError, create_first_admin};
 use crate::users::password::{PasswordError, PasswordHasher, check_length};
@@ -57,13 +51,7 @@ mod tests;
 /// A manager whose listeners are bound; [`ManagerInstance::serve`] starts it.
 #[derive(Debug)]
 pub struct ManagerInstance {
-    members: Members,
     identity: ProcessIdentity,
-    authority: Option<Authority>,
-    jobs: Jobs,
-    counters: NodeCounterTracker,
-    images: ImageCatalogHandle,
-    removals: Removals,
     served: Arc<Api>,
     /// The secret in the setup link, which creates the first administrator; `None` once there is
     /// one.
@@ -79,7 +67,6 @@ pub struct ManagerInstance {
     local_socket: Option<LocalSocket>,
     metrics: ManagerMetrics,
     part: HealthPart,
-    shutdown: ProcessShutdown,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -176,40 +163,28 @@ impl ManagerInstance {
             }
             let invited = credentials::invite(&database).await;
             let invitation = invited.map_err(ManagerStartError::Database)?;
-            let seal = seal(manager)?;
-            let clusters = Clusters::new(database.clone(), members.clone(), seal.clone());
-            clusters
-                .reload()
-                .await
-                .map_err(ManagerStartError::Clusters)?;
-            let jobs = Jobs::new(database.clone(), members.clone());
-            let oidc = settings.oidc.clone();
-            let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
-            let (counters, images) = (
-                NodeCounterTracker::new(members.keys()),
-                ImageCatalogHandle::default(),
+            let mut served = Api::new(
+                database.clone(),
+                members,
+                identity.clone(),
+                passwords,
+                seal(manager)?,
+                shutdown.clone(),
             );
-            let removals = Removals::new(database.clone(), members.clone());
+            let clusters = served.clusters.reload().await;
+            clusters.map_err(ManagerStartError::Clusters)?;
             let configured =
                 ConfiguredPins::new(&settings.pins).map_err(ManagerStartError::Pins)?;
-            let pins = Pins::new(database.clone(), jobs.clone(), configured);
-            pins.reload().await.map_err(ManagerStartError::Database)?;
-            let parts = ApiParts {
-                pins,
-                members: members.clone(),
-                clusters,
-                jobs: jobs.clone(),
-                hooks: Hooks::new(database.clone(), jobs.clone(), seal),
-                counters: counters.clone(),
-                images: images.clone(),
-                removals: removals.clone(),
-                swarms: SwarmsCache::new(members.clone(), identity.clone()),
-                authority: authority.clone(),
-                database: database.clone(),
-                passwords,
-                oidc: oidc.transpose().map_err(ManagerStartError::Oidc)?,
-            };
-            let mut served = Api::new(parts, shutdown.clone());
+            served.pins = Pins::new(database.clone(), served.jobs.clone(), configured);
+            served
+                .pins
+                .reload()
+                .await
+                .map_err(ManagerStartError::Database)?;
+            let oidc = settings.oidc.clone();
+            let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
+            served.oidc = oidc.transpose().map_err(ManagerStartError::Oidc)?;
+            served.authority = authority;
             served.join_address = JoinAddress::new(manager, rpc.address());
             served.is_temporary =
                 manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
@@ -219,28 +194,29 @@ impl ManagerInstance {
             let served = Arc::new(served);
             operations::health::metrics::export(&served, registry);
             let tls = tls(manager)?;
-            kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
+            let Api {
+                members,
+                jobs,
+                images,
+                counters,
+                ..
+            } = &*served;
+            kubernetes::start_in_manager(settings, members, jobs, images, health, shutdown)?;
             Ok(Self {
                 history_file: HistoryFile::restore(
                     &settings.data_dir,
-                    &counters,
+                    counters,
                     crate::time::now(),
                 ),
-                served,
-                invitation,
-                tls,
-                members,
-                identity,
-                authority,
-                jobs,
                 pulls_writer: PullReportWriter::new(
                     database.clone(),
                     counters.clone(),
                     pull_metrics,
                 ),
-                counters,
-                images,
-                removals,
+                served,
+                invitation,
+                tls,
+                identity,
                 members_writer: MembersWriter::new(
                     database,
                     stored_members,
@@ -252,7 +228,6 @@ impl ManagerInstance {
                 local_socket: LocalSocket::bind(&settings.data_dir).await,
                 metrics,
                 part,
-                shutdown: shutdown.clone(),
             })
         })
     }
@@ -274,7 +249,7 @@ impl ManagerInstance {
 
     /// The certificate authority, for other parts of this process; `None` in plain-text clusters.
     pub fn authority(&self) -> Option<&Authority> {
-        self.authority.as_ref()
+        self.served.authority.as_ref()
     }
 
     /// The setup link, which creates the first administrator and works once; `None` if there is
@@ -288,46 +263,12 @@ impl ManagerInstance {
 
     /// Spawns the manager's tasks, which run until the process drains.
     pub fn serve(self) {
-        let Self {
-            members,
-            identity,
-            authority,
-            jobs,
-            counters,
-            images,
-            removals,
-            served,
-            invitation: _,
-            tls,
-            history_file,
-            pulls_writer,
-            members_writer,
-            colocated,
-            rpc,
-            api,
-            local_socket,
-            metrics,
-            part,
-            shutdown,
-        } = self;
-        let parts = rpc::RpcParts {
-            pull_reports: pulls_writer.queue(),
-            sites: served.sites.clone(),
-            identity: identity.clone(),
-            authority: authority.clone(),
-            members: members.clone(),
-            jobs: jobs.clone(),
-            removals: removals.clone(),
-            counters: counters.clone(),
-            images: images.clone(),
-            imports: served.imports.clone(),
-            colocated,
-            metrics,
-        };
-        let serving = rpc::serve(rpc, parts, shutdown.clone());
-        if let Some(authority) = authority {
-            let following = authority.follow(members.clone(), identity, shutdown.clone());
-            shutdown.spawn(following);
+        let served = self.served;
+        let (members, shutdown) = (&served.members, &served.shutdown);
+        let service = rpc::ManagerService::new(served.clone(), self.colocated, self.metrics);
+        let serving = service.serve(self.rpc, self.identity.clone(), self.pulls_writer.queue());
+        if let Some(authority) = served.authority.clone() {
+            shutdown.spawn(authority.follow(members.clone(), self.identity, shutdown.clone()));
         }
         // Cancelled when the gRPC service has ended and no member can change any more.
         let served_all = CancellationToken::new();
@@ -340,30 +281,38 @@ impl ManagerInstance {
         shutdown.spawn(served.imports.clone().run(shutdown.clone()));
         shutdown.spawn(served.pins.clone().run(shutdown.clone()));
         shutdown.spawn(served.clusters.clone().run(shutdown.clone()));
-        let api = match tls {
-            Some(tls) => ApiListener::Tls(tls.listen(api, &shutdown)),
-            None => ApiListener::Plain(api),
+        let api = match self.tls {
+            Some(tls) => ApiListener::Tls(tls.listen(self.api, shutdown)),
+            None => ApiListener::Plain(self.api),
         };
         for listener in [api]
             .into_iter()
-            .chain(local_socket.map(ApiListener::Local))
+            .chain(self.local_socket.map(ApiListener::Local))
         {
             // The metrics have only a weak reference.
             let served = served.clone();
             shutdown.spawn(async move { web::serve(listener, Api::clone(&served)).await });
         }
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
-        shutdown.spawn(jobs.run(shutdown.clone()));
-        shutdown.spawn(counters.run(members.clone(), shutdown.clone()));
-        if let Some(file) = history_file {
+        shutdown.spawn(served.jobs.clone().run(shutdown.clone()));
+        shutdown.spawn(
+            served
+                .counters
+                .clone()
+                .run(members.clone(), shutdown.clone()),
+        );
+        if let Some(file) = self.history_file {
             shutdown.spawn(file.run(shutdown.clone()));
         }
-        shutdown.spawn(images.run(members.clone(), shutdown.clone()));
-        shutdown.spawn(removals.run(shutdown.clone()));
-        shutdown.spawn(pulls_writer.run(served_all.clone()));
-        shutdown.spawn(members_writer.run(members, served_all, shutdown.clone()));
+        shutdown.spawn(served.images.clone().run(members.clone(), shutdown.clone()));
+        shutdown.spawn(served.removals.clone().run(shutdown.clone()));
+        shutdown.spawn(self.pulls_writer.run(served_all.clone()));
+        shutdown.spawn(
+            self.members_writer
+                .run(members.clone(), served_all, shutdown.clone()),
+        );
+        let (part, ending) = (self.part, shutdown.clone());
         part.ready();
-        let ending = shutdown.clone();
         shutdown.spawn(async move {
             ending.draining().await;
             part.not_ready("stopping");

@@ -15,20 +15,11 @@ use tower::ServiceExt as _;
 
 use super::access::{AccessRequirement, COOKIE};
 use super::*;
-use crate::clusters::Clusters;
 use crate::database::ManagerDatabase;
 use crate::database::testing::TestDatabase;
-use crate::figures::NodeCounterTracker;
-use crate::hooks::Hooks;
-use crate::images::ImageCatalogHandle;
-use crate::jobs::Jobs;
-use crate::jobs::pins::Pins;
 use crate::members::Members;
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
-use crate::operations::ApiParts;
-use crate::removals::Removals;
-use crate::swarms::SwarmsCache;
 use crate::users::accounts::{self, AccountChange};
 use crate::users::credentials::{self, ApiCaller, ApiCredential};
 use crate::users::password::PasswordHasher;
@@ -54,23 +45,8 @@ pub(crate) struct ApiFixture {
 }
 
 fn api(members: Members, database: ManagerDatabase, passwords: PasswordHasher) -> Api {
-    let jobs = Jobs::new(database.clone(), members.clone());
-    let parts = ApiParts {
-        pins: Pins::new(database.clone(), jobs.clone(), Default::default()),
-        hooks: Hooks::new(database.clone(), jobs.clone(), None),
-        jobs,
-        counters: NodeCounterTracker::default(),
-        images: ImageCatalogHandle::default(),
-        removals: Removals::new(database.clone(), members.clone()),
-        swarms: SwarmsCache::new(members.clone(), plain()),
-        clusters: Clusters::new(database.clone(), members.clone(), None),
-        members,
-        authority: None,
-        database,
-        passwords,
-        oidc: None,
-    };
-    Api::new(parts, ProcessShutdown::default())
+    let shutdown = ProcessShutdown::default();
+    Api::new(database, members, plain(), passwords, None, shutdown)
 }
 
 fn plain() -> ProcessIdentity {

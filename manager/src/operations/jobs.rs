@@ -53,7 +53,7 @@ pub(crate) async fn create(
     new: JobPlan,
 ) -> Result<CreatedJob, Problem> {
     let wanted = JobRequest::of_single_job(&new);
-    let wanted = wanted.map_err(|error| Problem::bad_request(error.to_string()))?;
+    let wanted = wanted?;
     let request = request_key(key, &caller)?;
     let by = Requester {
         actor: &caller.actor(),

@@ -78,8 +78,7 @@ fn check(api: &Api, change: &ResourceChange, plan: Option<&PinPlan>) -> Result<(
         let why = format!("the pin {name} comes from the manager's settings: change it there");
         return Err(Problem::conflict(why));
     }
-    let checked = plan.map_or(Ok(()), check_pin);
-    checked.map_err(|error| Problem::bad_request(error.to_string()))
+    Ok(plan.map_or(Ok(()), check_pin)?)
 }
 
 async fn get_or_404(api: &Api, name: &Name) -> Result<ImagePin, Problem> {

@@ -3,6 +3,7 @@
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use darner_api::problem::ProblemDocument;
+use darner_proto::invalid::Invalid;
 use darner_service::telemetry::with_causes;
 
 use crate::database::DatabaseError;
@@ -90,6 +91,12 @@ impl From<DatabaseError> for Problem {
             "a request failed: the database cannot be used"
         );
         Self::unavailable("the manager's database cannot be used at the moment; pulls go on")
+    }
+}
+
+impl From<Invalid> for Problem {
+    fn from(error: Invalid) -> Self {
+        Self::bad_request(error.to_string())
     }
 }
 

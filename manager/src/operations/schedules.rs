@@ -97,15 +97,12 @@ async fn get_or_404(api: &Api, name: &Name) -> Result<Schedule, Problem> {
 }
 
 fn parse_settings(api: &Api, cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {
-    let refused = |error: darner_proto::invalid::Invalid| Problem::bad_request(error.to_string());
-    let size = api
-        .jobs
-        .check_size(&JobRequest::of(&plan).map_err(refused)?);
+    let size = api.jobs.check_size(&JobRequest::of(&plan)?);
     size.map_err(|error| {
         Problem::bad_request(format!(
             "{error} that a job may have; divide them among several schedules"
         ))
     })?;
-    let cron = cron.parse().map_err(refused)?;
+    let cron = cron.parse()?;
     Ok(ScheduleSettings { cron, plan })
 }

@@ -29,7 +29,7 @@ pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<H
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/webhooks", tag = "jobs", request_body = NewHook,
     responses((status = 201, body = MadeHook))))]
 pub(crate) async fn create(api: &Api, caller: Admin, new: NewHook) -> Result<MadeHook, Problem> {
-    check_webhook(&new.hook).map_err(refused)?;
+    check_webhook(&new.hook)?;
     let change = ResourceChange::new(&caller, new.name)?;
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
     change.check("webhook", outcome)?;
@@ -58,7 +58,7 @@ pub(crate) async fn replace(
     change: ResourceChange,
     settings: WebhookSettings,
 ) -> Result<Hook, Problem> {
-    check_webhook(&settings).map_err(refused)?;
+    check_webhook(&settings)?;
     let kind: RegistryKind = get_or_404(api, &change.name).await?.settings.kind;
     if kind != settings.kind {
         let why = "kind: cannot be changed; create another webhook";
@@ -107,15 +107,11 @@ async fn get_or_404(api: &Api, name: &Name) -> Result<Hook, Problem> {
     found.ok_or_else(|| Problem::no_such("webhook", name.as_str()))
 }
 
-fn refused(error: darner_proto::invalid::Invalid) -> Problem {
-    Problem::bad_request(error.to_string())
-}
-
 impl From<HookError> for Problem {
     fn from(error: HookError) -> Self {
         match error {
             HookError::Unauthenticated => Self::new(StatusCode::UNAUTHORIZED, error.to_string()),
-            HookError::Invalid(error) => refused(error),
+            HookError::Invalid(error) => error.into(),
             HookError::Job(error) => error.into(),
             HookError::Database(error) => error.into(),
             HookError::Seal(_) => {

@@ -1,6 +1,8 @@
 //! The gRPC service for reports of the images that nodes hold (`catalog.proto`): checks and limits
 //! them. It also gives nodes the list of imported images.
 
+use std::sync::Arc;
+
 use darner_proto::holdings::{HoldingsReport, MAX_REPORT};
 use darner_proto::imports::ImportExchange;
 use darner_proto::wire;
@@ -8,16 +10,10 @@ use darner_proto::wire::catalog_server::{Catalog, CatalogServer};
 use darner_service::identity::{PeerCaller, PeerRole};
 use tonic::{Request, Response, Status};
 
-use crate::images::ImageCatalogHandle;
-use crate::imports::Imports;
-use crate::members::Members;
+use crate::operations::Api;
 
 #[derive(Debug)]
-pub(super) struct CatalogService {
-    pub(super) images: ImageCatalogHandle,
-    pub(super) imports: Imports,
-    pub(super) members: Members,
-}
+pub(super) struct CatalogService(pub(super) Arc<Api>);
 
 impl CatalogService {
     pub(super) fn into_server(self) -> CatalogServer<Self> {
@@ -34,12 +30,15 @@ impl Catalog for CatalogService {
         let caller = PeerCaller::of(&request);
         let request = request.into_inner();
         let key = super::node_key(&caller, &request.id, request.role())?;
-        if !self.members.with_state(|members| members.has(&key)) {
+        if !self.0.members.with_state(|members| members.has(&key)) {
             return Err(Status::failed_precondition(
                 "the host is not a member: it has to register first",
             ));
         }
-        let reply = self.images.report(&key, HoldingsReport::try_from(request)?);
+        let reply = self
+            .0
+            .images
+            .report(&key, HoldingsReport::try_from(request)?);
         Ok(Response::new((&reply).into()))
     }
 
@@ -60,7 +59,7 @@ impl Catalog for CatalogService {
             wire::Role::Mirror
         };
         let node = super::node_key(&caller, &node.id, role)?;
-        let answer = self.imports.exchange(node, theirs).await;
+        let answer = self.0.imports.exchange(node, theirs).await;
         let answer =
             answer.ok_or_else(|| Status::unavailable("the database has not been read yet"))?;
         let json = answer.to_json().into();
