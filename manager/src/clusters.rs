@@ -19,12 +19,11 @@ use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
 use crate::authority::seal::{Seal, SealError};
-use crate::database::audit;
-use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
+use crate::database::named::{AuditDetails, ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
-use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::database::statement::{json_column, statement};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
-use crate::users::accounts::decode;
 
 pub mod assignment;
 mod destinations;
@@ -127,19 +126,15 @@ impl Clusters {
         let (document, sealed) =
             self.encode(change.name, settings, &NodeRules::default(), &passwords)?;
         let moved = destinations::changes(&NodeRules::default(), &settings.rules);
-        let insert = async |tx: &mut WriteTransaction| {
-            let sql = "INSERT INTO cluster (name, document, passwords, version, made_by)
-                VALUES ($1, $2, $3, 1, $4)";
-            let query = sqlx::query(sql)
-                .bind(change.name.as_str().to_owned())
-                .bind(document.clone())
-                .bind(sealed.clone())
-                .bind(change.actor.to_owned());
-            query.execute(&mut **tx).await?;
-            audit_destinations(tx, change, &moved).await
+        let sql = "INSERT INTO cluster (name, document, passwords, version, made_by)
+            VALUES ($1, $2, $3, 1, $4)";
+        let insert = statement!(sql, change.name.as_str(), &*document, sealed, change.actor);
+        let audited = AuditDetails {
+            detail: &document,
+            notes: &moved,
         };
         let outcome = TABLE
-            .create(&self.database, change, &document, insert)
+            .create(&self.database, change, audited, insert)
             .await?;
         self.reload().await?;
         Ok(outcome)
@@ -236,18 +231,15 @@ impl Clusters {
         change: NamedChange<'_>,
         document: &str,
         sealed: &str,
-        moved: &[String],
+        moved: &[(&'static str, String)],
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |tx: &mut WriteTransaction| {
-            let sql = "UPDATE cluster SET document = $1, passwords = $2 WHERE name = $3";
-            let query = sqlx::query(sql)
-                .bind(document.to_owned())
-                .bind(sealed.to_owned())
-                .bind(change.name.as_str().to_owned());
-            query.execute(&mut **tx).await?;
-            audit_destinations(tx, change, moved).await
+        let sql = "UPDATE cluster SET document = $1, passwords = $2 WHERE name = $3";
+        let update = statement!(sql, document, sealed, change.name.as_str());
+        let audited = AuditDetails {
+            detail: document,
+            notes: moved,
         };
-        TABLE.change(&self.database, change, document, update).await
+        TABLE.change(&self.database, change, audited, update).await
     }
 
     fn decrypt_passwords(&self, stored: &StoredCluster) -> Result<RegistryPasswords, ClusterError> {
@@ -273,31 +265,10 @@ impl Clusters {
 }
 
 /// Adds a line for each change of where credentials go. The line of the change itself has the whole document, in which
-/// a new host is easily missed.
-async fn audit_destinations(
-    tx: &mut WriteTransaction,
-    change: NamedChange<'_>,
-    moved: &[String],
-) -> Result<(), sqlx::Error> {
-    for detail in moved {
-        audit::add(
-            tx,
-            change.actor,
-            "cluster.credentials",
-            change.name.as_str(),
-            detail,
-        )
-        .await?;
-    }
-    Ok(())
-}
-
 fn stored(row: &AnyRow) -> Result<StoredCluster, sqlx::Error> {
-    let document: String = row.try_get("document")?;
-    let settings = serde_json::from_str(&document);
     Ok(StoredCluster {
         name: row.try_get("name")?,
-        settings: settings.map_err(|error| decode(invalid_cluster(&error)))?,
+        settings: json_column(row, "document", "cluster")?,
         by: row.try_get("made_by")?,
         version: row.try_get("version")?,
         passwords: row.try_get("passwords")?,

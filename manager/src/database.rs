@@ -43,6 +43,7 @@ pub mod named;
 pub(crate) mod poll;
 mod postgres;
 mod sqlite;
+pub(crate) mod statement;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -102,6 +103,7 @@ struct OpenDatabase {
 #[derive(Debug)]
 pub struct WriteTransaction {
     transaction: Transaction<'static, Any>,
+    database: ManagerDatabase,
     /// Its lines of the audit log, which go to the process's log after the commit.
     pub(crate) audited: Vec<PendingAuditLine>,
     generation: u64,
@@ -206,6 +208,7 @@ impl ManagerDatabase {
             let (pool, generation) = self.pool().await?;
             let started = pool.begin_with(statement).await;
             Ok(WriteTransaction {
+                database: self.clone(),
                 audited: Vec::new(),
                 transaction: started.map_err(|error| self.failed(error))?,
                 generation,
@@ -283,10 +286,9 @@ impl ManagerDatabase {
             "UPDATE configuration SET version = version + 1",
             "UPDATE configuration SET version = version - 1",
         ] {
-            let written = sqlx::query(statement).execute(&mut *tx).await;
-            written.map_err(|error| self.failed(error))?;
+            tx.run(sqlx::query(statement)).await?;
         }
-        tx.commit(self).await
+        tx.commit().await
     }
 
     /// How often members are written even without a change.
@@ -370,10 +372,10 @@ impl WriteTransaction {
     ///
     /// # Errors
     /// The commit failed; as far as we know nothing was written.
-    pub fn commit(self, database: &ManagerDatabase) -> BoxFuture<'_, Result<(), DatabaseError>> {
+    pub fn commit(self) -> BoxFuture<'static, Result<(), DatabaseError>> {
         Box::pin(async move {
             let committed = self.transaction.commit().await;
-            committed.map_err(|error| database.failed(error))?;
+            committed.map_err(|error| self.database.failed(error))?;
             self.audited.iter().for_each(PendingAuditLine::log);
             Ok(())
         })

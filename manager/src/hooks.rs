@@ -25,10 +25,10 @@ use sqlx::any::AnyRow;
 
 use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
-use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::database::statement::{JsonText, json_column, statement};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::jobs::{IdempotencyKey, JobError, JobRequest, Jobs, MAX_IMAGES, Requester};
 use crate::random;
-use crate::users::accounts::decode;
 
 pub mod push;
 mod secret;
@@ -173,19 +173,19 @@ impl Hooks {
             }
             None => (stored_secret, 0),
         };
-        let insert = async |tx: &mut WriteTransaction| {
-            let sql = "INSERT INTO webhook (name, wiring, secret, sealed, version, made_by)
-                VALUES ($1, $2, $3, $4, 1, $5)";
-            let query = sqlx::query(sql)
-                .bind(change.name.as_str().to_owned())
-                .bind(json(settings)?)
-                .bind(stored_secret)
-                .bind(i64::from(sealed))
-                .bind(change.actor.to_owned());
-            query.execute(&mut **tx).await.map(drop)
-        };
+        let sql = "INSERT INTO webhook (name, wiring, secret, sealed, version, made_by)
+            VALUES ($1, $2, $3, $4, 1, $5)";
+        let (name, wiring) = (change.name.as_str(), JsonText(settings));
+        let insert = statement!(
+            sql,
+            name,
+            wiring,
+            stored_secret,
+            i64::from(sealed),
+            change.actor
+        );
         let detail = settings.to_string();
-        let outcome = TABLE.create(&self.database, change, &detail, insert);
+        let outcome = TABLE.create(&self.database, change, (&detail).into(), insert);
         Ok((outcome.await?, secret))
     }
 
@@ -198,14 +198,12 @@ impl Hooks {
         change: NamedChange<'_>,
         settings: &WebhookSettings,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |tx: &mut WriteTransaction| {
-            let query = sqlx::query("UPDATE webhook SET wiring = $1 WHERE name = $2")
-                .bind(json(settings)?)
-                .bind(change.name.as_str().to_owned());
-            query.execute(&mut **tx).await.map(drop)
-        };
+        let sql = "UPDATE webhook SET wiring = $1 WHERE name = $2";
+        let update = statement!(sql, JsonText(settings), change.name.as_str());
         let detail = settings.to_string();
-        TABLE.change(&self.database, change, &detail, update).await
+        TABLE
+            .change(&self.database, change, (&detail).into(), update)
+            .await
     }
 
     /// Removes a webhook and keeps its jobs.
@@ -259,17 +257,12 @@ impl Hooks {
     }
 
     async fn stored_secret(&self, name: &Name) -> Result<Option<(Hook, StoredSecret)>, HookError> {
-        let mut connection = self.database.read().await?;
-        let read = async {
-            let Some(row) = TABLE.row(&mut connection, name).await? else {
-                return Ok(None);
-            };
+        let read = TABLE.get(&self.database, name, |row| {
             let stored_secret: Vec<u8> = row.try_get("secret")?;
             let sealed: i64 = row.try_get("sealed")?;
-            Ok(Some((hook(&row)?, stored_secret, sealed == 1)))
-        };
-        let read = read.await.map_err(|error| self.database.failed(error))?;
-        let Some((hook, stored_secret, sealed)) = read else {
+            Ok((hook(row)?, stored_secret, sealed == 1))
+        });
+        let Some((hook, stored_secret, sealed)) = read.await? else {
             return Ok(None);
         };
         let stored_secret = match (sealed, &self.seal) {
@@ -289,19 +282,10 @@ fn associated_data(name: &Name) -> String {
 }
 
 fn hook(row: &AnyRow) -> Result<Hook, sqlx::Error> {
-    let settings: String = row.try_get("wiring")?;
     Ok(Hook {
         name: row.try_get("name")?,
-        settings: serde_json::from_str(&settings).map_err(invalid_webhook)?,
+        settings: json_column(row, "wiring", "webhook")?,
         by: row.try_get("made_by")?,
         version: row.try_get("version")?,
     })
-}
-
-fn json(settings: &WebhookSettings) -> Result<String, sqlx::Error> {
-    serde_json::to_string(settings).map_err(invalid_webhook)
-}
-
-fn invalid_webhook(error: serde_json::Error) -> sqlx::Error {
-    decode(Invalid::new("webhook", error.to_string()))
 }

@@ -275,7 +275,7 @@ async fn an_unknown_id_is_not_revoked_but_a_departed_node_is() {
         let sql = "INSERT INTO host (role, id, address, labels, upload_slots, last_seen, replica)
             VALUES ('mirror', 'there', 'a:1', '{}', 1, 1, '')";
         sqlx::query(sql).execute(&mut *tx).await.unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         assert_eq!(revoke("there").await.unwrap(), RevokeOutcome::Known);
         // It joined after the backup that this database was restored from.
         let lost = authority.revoke_unlisted(&id("lost"), "test").await;

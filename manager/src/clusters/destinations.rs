@@ -1,4 +1,5 @@
-//! Where the rules send clients' credentials, so that the audit log can name each change. Pure.
+//! Where the rules send clients' credentials, so that the audit log can name each change. In the line with the whole document, a
+//! new host is easily missed. Pure.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +7,8 @@ use darner_api::clusters::NodeRules;
 use darner_proto::pattern::RegistryPattern;
 use darner_service::config::known_url;
 
-/// One sentence for each registry whose credentials go elsewhere with the rules `after`.
-pub(super) fn changes(before: &NodeRules, after: &NodeRules) -> Vec<String> {
+/// An action and a sentence for each registry whose credentials go elsewhere with the rules `after`.
+pub(super) fn changes(before: &NodeRules, after: &NodeRules) -> Vec<(&'static str, String)> {
     let rules = before.upstreams.iter().chain(&after.upstreams);
     let names: BTreeSet<_> = rules.map(|rule| rule.registry.as_str()).collect();
     let changes = names.into_iter().filter_map(|name| {
@@ -15,7 +16,7 @@ pub(super) fn changes(before: &NodeRules, after: &NodeRules) -> Vec<String> {
         (from != to)
             .then(|| format!("clients' credentials for {name} go to {to}, instead of {from}"))
     });
-    changes.collect()
+    changes.map(|it| ("cluster.credentials", it)).collect()
 }
 
 /// The URL of a registry or pattern, and its token service.

@@ -59,7 +59,7 @@ async fn a_stored_block_without_effect_is_named_and_hinders_no_change() {
             .bind(DEFAULT);
         let mut tx = database.begin().await.unwrap();
         query.execute(&mut *tx).await.unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         let (members, name) = (members(), DEFAULT.parse().unwrap());
         let clusters = Clusters::new(database, members.clone(), None);
         let change = NamedChange {
@@ -93,7 +93,7 @@ async fn a_row_of_a_later_version_is_reported_as_such() {
             .bind(DEFAULT);
         let mut tx = database.begin().await.unwrap();
         query.execute(&mut *tx).await.unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         let refused = Clusters::new(database, members(), None).reload().await;
         let message = darner_service::telemetry::with_causes(&refused.unwrap_err());
         assert!(message.contains("unknown field `of_later`"), "{message}");

@@ -2,11 +2,11 @@
 //!
 //! The log's target is `audit`, and its fields are `actor`, `action`, `object` and `detail`. They name private images too.
 
-use futures_util::future::BoxFuture;
 use serde::Serialize;
-use sqlx::{AnyConnection, Row as _};
+use sqlx::Row as _;
 
 use crate::database::conditions::SqlConditions;
+use crate::database::statement::statement;
 use crate::database::{DatabaseError, ManagerDatabase, PendingAuditLine, WriteTransaction};
 
 /// A line of the log.
@@ -54,33 +54,24 @@ pub struct AuditFilter<'a> {
 }
 
 /// Adds a line within the transaction of its change.
-pub(crate) fn add<'a>(
-    tx: &'a mut WriteTransaction,
-    actor: &'a str,
-    action: &'a str,
-    object: &'a str,
-    detail: &'a str,
-) -> BoxFuture<'a, Result<(), sqlx::Error>> {
-    Box::pin(async move {
-        let connection: &mut AnyConnection = tx;
-        let sql =
-            "INSERT INTO audit (at, actor, action, object, detail) VALUES ($1, $2, $3, $4, $5)";
-        sqlx::query(sql)
-            .bind(crate::time::now())
-            .bind(actor.to_owned())
-            .bind(action.to_owned())
-            .bind(object.to_owned())
-            .bind(detail.to_owned())
-            .execute(connection)
-            .await?;
-        tx.audited.push(PendingAuditLine {
-            actor: actor.to_owned(),
-            action: action.to_owned(),
-            object: object.to_owned(),
-            detail: detail.to_owned(),
-        });
-        Ok(())
-    })
+pub(crate) async fn add(
+    tx: &mut WriteTransaction,
+    actor: &str,
+    action: &str,
+    object: &str,
+    detail: &str,
+) -> Result<(), DatabaseError> {
+    let sql = "INSERT INTO audit (at, actor, action, object, detail) VALUES ($1, $2, $3, $4, $5)";
+    let now = crate::time::now();
+    tx.run(statement!(sql, now, actor, action, object, detail))
+        .await?;
+    tx.audited.push(PendingAuditLine {
+        actor: actor.to_owned(),
+        action: action.to_owned(),
+        object: object.to_owned(),
+        detail: detail.to_owned(),
+    });
+    Ok(())
 }
 
 /// Lists at most `limit` selected lines, newest first, starting behind `before`.
@@ -93,19 +84,15 @@ pub async fn read(
     before: Option<i64>,
     limit: i64,
 ) -> Result<Vec<AuditLine>, DatabaseError> {
-    let failed = |error| database.failed(error);
-    let mut connection = database.read().await?;
     let select = "SELECT seq, at, actor, action, object, detail FROM audit";
-    let rows = SqlConditions::default()
+    let lines = SqlConditions::default()
         .and("seq <", before)
         .and_by("actor", filter.actor)
         .and("action =", filter.action)
         .and("object =", filter.object)
         .and("at >=", filter.since)
         .and("at <", filter.until)
-        .rows(&mut connection, select, "ORDER BY seq DESC", limit)
-        .await
-        .map_err(failed)?;
+        .select(select, "ORDER BY seq DESC", limit);
     let line = |row: &sqlx::any::AnyRow| {
         Ok(AuditLine {
             seq: row.try_get("seq")?,
@@ -116,8 +103,5 @@ pub async fn read(
             detail: row.try_get("detail")?,
         })
     };
-    rows.iter()
-        .map(line)
-        .collect::<Result<_, _>>()
-        .map_err(failed)
+    database.rows(lines, line).await
 }

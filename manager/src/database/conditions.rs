@@ -3,6 +3,8 @@
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, AssertSqlSafe};
 
+use super::statement::Statement;
+
 /// Conditions that must all hold.
 #[derive(Debug, Default)]
 pub(crate) struct SqlConditions {
@@ -78,15 +80,13 @@ impl SqlConditions {
         self
     }
 
-    /// Runs `SELECT … FROM …` with these conditions, ordered by `ORDER BY …`, for at most `limit`
-    /// rows.
-    pub(crate) async fn rows(
+    /// `SELECT … FROM …` with these conditions, ordered by `ORDER BY …`, for at most `limit` rows.
+    pub(crate) fn select(
         mut self,
-        connection: &mut AnyConnection,
         select: &'static str,
         order: &'static str,
         limit: i64,
-    ) -> Result<Vec<AnyRow>, sqlx::Error> {
+    ) -> Statement {
         let limit = self.bind(limit);
         let terms = if self.terms.is_empty() {
             String::new()
@@ -94,7 +94,7 @@ impl SqlConditions {
             format!("WHERE {}", self.terms.join(" AND "))
         };
         let sql = format!("{select} {terms} {order} LIMIT {limit}");
-        fetch(connection, sql, self.bound).await
+        with_values(sql, self.bound)
     }
 
     fn bind(&mut self, value: impl Into<SqlValue>) -> String {
@@ -109,7 +109,11 @@ pub(crate) async fn fetch(
     sql: impl Into<String>,
     values: Vec<SqlValue>,
 ) -> Result<Vec<AnyRow>, sqlx::Error> {
-    let mut query = sqlx::query(AssertSqlSafe::<String>(sql.into()));
+    with_values(sql.into(), values).fetch_all(connection).await
+}
+
+fn with_values(sql: String, values: Vec<SqlValue>) -> Statement {
+    let mut query = sqlx::query(AssertSqlSafe(sql));
     for value in values {
         query = match value {
             SqlValue::Text(text) => query.bind(text),
@@ -117,5 +121,5 @@ pub(crate) async fn fetch(
             SqlValue::Bytes(bytes) => query.bind(bytes),
         };
     }
-    query.fetch_all(connection).await
+    query
 }

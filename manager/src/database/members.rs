@@ -170,7 +170,7 @@ impl StoredMembers {
                 .await
                 .map_err(failed)?;
         }
-        tx.commit(database).await?;
+        tx.commit().await?;
         self.others.remove(&changes.put);
         changes.apply_to(&mut stored);
         // These hosts have moved to other managers. If they come back, they must be written again.

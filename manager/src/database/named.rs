@@ -2,9 +2,10 @@
 //! `name` and a `version` that counts changes; every change adds a line to the audit log.
 
 use darner_api::name::Name;
+use sqlx::AssertSqlSafe;
 use sqlx::any::AnyRow;
-use sqlx::{AnyConnection, AssertSqlSafe};
 
+use super::statement::{Statement, statement};
 use super::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::database::audit;
 
@@ -37,6 +38,20 @@ pub struct NamedChange<'a> {
     pub expected: Option<i64>,
 }
 
+/// What a change adds to the audit log.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct AuditDetails<'a> {
+    pub(crate) detail: &'a str,
+    /// Further lines before its own, each with an action and a detail.
+    pub(crate) notes: &'a [(&'static str, String)],
+}
+
+impl<'a> From<&'a String> for AuditDetails<'a> {
+    fn from(detail: &'a String) -> Self {
+        Self { detail, notes: &[] }
+    }
+}
+
 impl NamedTable {
     /// Lists at most `limit` rows by name, starting behind `after`.
     pub(crate) async fn list<T>(
@@ -48,14 +63,9 @@ impl NamedTable {
     ) -> Result<Vec<T>, DatabaseError> {
         let table = self.name;
         let sql = format!("SELECT * FROM {table} WHERE name > $1 ORDER BY name LIMIT $2");
-        let mut connection = database.read().await?;
-        let rows = sqlx::query(AssertSqlSafe(sql))
-            .bind(after.to_owned())
-            .bind(limit)
-            .fetch_all(&mut *connection)
-            .await;
-        let parsed = rows.and_then(|rows| rows.iter().map(parse).collect());
-        parsed.map_err(|error| database.failed(error))
+        database
+            .rows(statement!(AssertSqlSafe(sql), after, limit), parse)
+            .await
     }
 
     pub(crate) async fn get<T>(
@@ -64,10 +74,7 @@ impl NamedTable {
         name: &Name,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
     ) -> Result<Option<T>, DatabaseError> {
-        let mut connection = database.read().await?;
-        let found = self.row(&mut connection, name).await;
-        let found = found.and_then(|row| row.as_ref().map(parse).transpose());
-        found.map_err(|error| database.failed(error))
+        database.row(self.select(name), parse).await
     }
 
     /// Creates a row with `insert`, unless it exists or the table is full.
@@ -75,31 +82,22 @@ impl NamedTable {
         self,
         database: &ManagerDatabase,
         change: NamedChange<'_>,
-        detail: &str,
-        insert: impl AsyncFnOnce(&mut WriteTransaction) -> Result<(), sqlx::Error>,
+        audited: AuditDetails<'_>,
+        insert: Statement,
     ) -> Result<ChangeOutcome, DatabaseError> {
         let mut tx = database.begin().await?;
-        let outcome = async {
-            let sql = format!("SELECT count(*) FROM {}", self.name);
-            let count: i64 = sqlx::query_scalar(AssertSqlSafe(sql))
-                .fetch_one(&mut *tx)
-                .await?;
-            if self.row(&mut tx, change.name).await?.is_some() {
-                return Ok(ChangeOutcome::AlreadyExists);
-            }
-            if count >= self.max_rows {
-                return Ok(ChangeOutcome::Full);
-            }
-            insert(&mut tx).await?;
-            self.write_audit_line(&mut tx, change, "create", detail)
-                .await?;
-            Ok(ChangeOutcome::Applied)
-        };
-        let outcome = outcome.await.map_err(|error| database.failed(error));
-        match end(database, tx, outcome).await {
+        if self.exists(&mut tx, change.name).await? {
+            return Ok(ChangeOutcome::AlreadyExists);
+        }
+        let count = AssertSqlSafe(format!("SELECT count(*) FROM {}", self.name));
+        if tx.number(statement!(count)).await? >= self.max_rows {
+            return Ok(ChangeOutcome::Full);
+        }
+        match tx.run(insert).await {
             // Another request created it at the same time.
             Err(error) if error.is_duplicate() => Ok(ChangeOutcome::AlreadyExists),
-            ended => ended,
+            Err(error) => Err(error),
+            Ok(_) => self.commit(tx, change, "create", audited).await,
         }
     }
 
@@ -108,31 +106,16 @@ impl NamedTable {
         self,
         database: &ManagerDatabase,
         change: NamedChange<'_>,
-        detail: &str,
-        update: impl AsyncFnOnce(&mut WriteTransaction) -> Result<(), sqlx::Error>,
+        audited: AuditDetails<'_>,
+        update: Statement,
     ) -> Result<ChangeOutcome, DatabaseError> {
         let mut tx = database.begin().await?;
-        let outcome = async {
-            let sql = format!(
-                "UPDATE {} SET version = version + 1
-                WHERE name = $1 AND version = COALESCE($2, version)",
-                self.name
-            );
-            let counted = sqlx::query(AssertSqlSafe(sql))
-                .bind(change.name.as_str().to_owned())
-                .bind(change.expected)
-                .execute(&mut *tx)
-                .await?;
-            if counted.rows_affected() != 1 {
-                return self.unchanged(&mut tx, change.name).await;
-            }
-            update(&mut tx).await?;
-            self.write_audit_line(&mut tx, change, "change", detail)
-                .await?;
-            Ok(ChangeOutcome::Applied)
-        };
-        let outcome = outcome.await.map_err(|error| database.failed(error));
-        end(database, tx, outcome).await
+        let increment = format!("UPDATE {} SET version = version + 1", self.name);
+        if let Some(refusal) = self.run_if_expected(&mut tx, &increment, change).await? {
+            return Ok(refusal);
+        }
+        tx.run(update).await?;
+        self.commit(tx, change, "change", audited).await
     }
 
     /// Removes the row if it has the expected version.
@@ -142,70 +125,55 @@ impl NamedTable {
         change: NamedChange<'_>,
     ) -> Result<ChangeOutcome, DatabaseError> {
         let mut tx = database.begin().await?;
-        let outcome = async {
-            let sql = format!(
-                "DELETE FROM {} WHERE name = $1 AND version = COALESCE($2, version)",
-                self.name
-            );
-            let removed = sqlx::query(AssertSqlSafe(sql))
-                .bind(change.name.as_str().to_owned())
-                .bind(change.expected)
-                .execute(&mut *tx)
-                .await?;
-            if removed.rows_affected() != 1 {
-                return self.unchanged(&mut tx, change.name).await;
-            }
-            self.write_audit_line(&mut tx, change, "remove", "").await?;
-            Ok(ChangeOutcome::Applied)
-        };
-        let outcome = outcome.await.map_err(|error| database.failed(error));
-        end(database, tx, outcome).await
-    }
-
-    /// Reads a row without parsing it.
-    pub(crate) async fn row(
-        self,
-        connection: &mut AnyConnection,
-        name: &Name,
-    ) -> Result<Option<AnyRow>, sqlx::Error> {
-        let sql = format!("SELECT * FROM {} WHERE name = $1", self.name);
-        sqlx::query(AssertSqlSafe(sql))
-            .bind(name.as_str().to_owned())
-            .fetch_optional(connection)
+        let delete = format!("DELETE FROM {}", self.name);
+        if let Some(refusal) = self.run_if_expected(&mut tx, &delete, change).await? {
+            return Ok(refusal);
+        }
+        self.commit(tx, change, "remove", AuditDetails::default())
             .await
     }
 
-    async fn unchanged(
+    fn select(self, name: &Name) -> Statement {
+        let sql = format!("SELECT * FROM {} WHERE name = $1", self.name);
+        statement!(AssertSqlSafe(sql), name.as_str())
+    }
+
+    async fn exists(self, tx: &mut WriteTransaction, name: &Name) -> Result<bool, DatabaseError> {
+        Ok(tx.row(self.select(name), |_| Ok(())).await?.is_some())
+    }
+
+    /// Runs `sql` for the row if that has the expected version, or else returns why not.
+    async fn run_if_expected(
         self,
         tx: &mut WriteTransaction,
-        name: &Name,
-    ) -> Result<ChangeOutcome, sqlx::Error> {
-        Ok(match self.row(tx, name).await? {
-            Some(_) => ChangeOutcome::Stale,
-            None => ChangeOutcome::NotFound,
+        sql: &str,
+        change: NamedChange<'_>,
+    ) -> Result<Option<ChangeOutcome>, DatabaseError> {
+        let sql = AssertSqlSafe(format!(
+            "{sql} WHERE name = $1 AND version = COALESCE($2, version)"
+        ));
+        let changed = tx.run(statement!(sql, change.name.as_str(), change.expected));
+        Ok(match changed.await? {
+            1 => None,
+            _ if self.exists(tx, change.name).await? => Some(ChangeOutcome::Stale),
+            _ => Some(ChangeOutcome::NotFound),
         })
     }
 
-    async fn write_audit_line(
+    async fn commit(
         self,
-        tx: &mut WriteTransaction,
+        mut tx: WriteTransaction,
         change: NamedChange<'_>,
         verb: &str,
-        detail: &str,
-    ) -> Result<(), sqlx::Error> {
+        audited: AuditDetails<'_>,
+    ) -> Result<ChangeOutcome, DatabaseError> {
+        let (actor, name) = (change.actor, change.name.as_str());
+        for (action, detail) in audited.notes {
+            audit::add(&mut tx, actor, action, name, detail).await?;
+        }
         let action = format!("{}.{verb}", self.name);
-        audit::add(tx, change.actor, &action, change.name.as_str(), detail).await
+        audit::add(&mut tx, actor, &action, name, audited.detail).await?;
+        tx.commit().await?;
+        Ok(ChangeOutcome::Applied)
     }
-}
-
-async fn end(
-    database: &ManagerDatabase,
-    tx: WriteTransaction,
-    outcome: Result<ChangeOutcome, DatabaseError>,
-) -> Result<ChangeOutcome, DatabaseError> {
-    let outcome = outcome?;
-    if outcome == ChangeOutcome::Applied {
-        tx.commit(database).await?;
-    }
-    Ok(outcome)
 }

@@ -104,7 +104,7 @@ async fn an_uncommitted_transaction_is_rolled_back() {
         assert_eq!(stored(&database).await.version, 0);
         let mut tx = database.begin().await.unwrap();
         sqlx::query(sql).execute(&mut *tx).await.unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         assert_eq!(stored(&database).await.version, 7);
     }
 }
@@ -116,7 +116,7 @@ async fn a_write_waits_for_a_slow_earlier_one() {
     let slow = database.begin().await.unwrap();
     let end_slow = async {
         tokio::time::sleep(sqlite::LOCK_TIMEOUT + Duration::from_secs(1)).await;
-        slow.commit(&database).await.unwrap();
+        slow.commit().await.unwrap();
     };
     let wanted = snapshot(7, &[record("node", Role::Mirror, 5)]);
     tokio::join!(end_slow, write(&database, &wanted));
@@ -351,7 +351,7 @@ async fn a_database_of_a_later_version_is_left_as_it_is() {
         VALUES (900, 'later', true, ''::bytea, 1)";
     let mut tx = database.begin().await.unwrap();
     sqlx::query(sql).execute(&mut *tx).await.unwrap();
-    tx.commit(&database).await.unwrap();
+    tx.commit().await.unwrap();
     let refused = ManagerDatabase::open(test_db.location.clone(), Counter::default()).await;
     let refused = refused.unwrap_err();
     assert!(
@@ -376,7 +376,7 @@ async fn a_database_of_0_4_0_gets_the_additions_and_can_be_rolled_back() {
         ] {
             sqlx::query(sql).execute(&mut *tx).await.unwrap();
         }
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
 
         let database = test_db.open().await;
@@ -411,7 +411,7 @@ async fn the_waits_of_0_5_0_are_kept_and_that_version_can_add_more() {
             .execute(&mut *tx)
             .await
             .unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
 
         let database = test_db.open().await;
@@ -442,7 +442,7 @@ async fn stored_rules_lose_the_setting_for_passwords_and_nothing_else() {
             .execute(&mut *tx)
             .await
             .unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
 
         let database = test_db.open().await;
@@ -589,7 +589,7 @@ async fn an_invalid_row_is_skipped() {
         let mut tx = database.begin().await.unwrap();
         let sql = "UPDATE host SET address = 'nowhere' WHERE id = 'a'";
         sqlx::query(sql).execute(&mut *tx).await.unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         assert_eq!(stored(&database).await, snapshot(9, &hosts[1..]));
     }
 }

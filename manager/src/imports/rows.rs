@@ -5,14 +5,12 @@ use std::collections::BTreeSet;
 use darner_proto::imports::{ImportList, ImportRow, ImportedImage};
 
 use crate::database::audit;
+use crate::database::statement::{JsonText, json_column, number, statement};
 use crate::database::{DatabaseError, ManagerDatabase};
 
 pub(super) async fn ids(database: &ManagerDatabase) -> Result<BTreeSet<u64>, DatabaseError> {
-    let mut connection = database.read().await?;
-    let query = sqlx::query_scalar("SELECT id FROM imported_image");
-    let ids = query.fetch_all(&mut *connection).await;
-    let ids: Vec<i64> = ids.map_err(|error| database.failed(error))?;
-    Ok(ids.into_iter().map(i64::cast_unsigned).collect())
+    let ids = database.rows(statement!("SELECT id FROM imported_image"), number);
+    Ok(ids.await?.into_iter().map(i64::cast_unsigned).collect())
 }
 
 /// The entries with these ids.
@@ -23,14 +21,13 @@ pub(super) async fn read(
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let failed = |error| database.failed(error);
-    let mut connection = database.read().await?;
-    let query = sqlx::query_as("SELECT id, entry FROM imported_image");
-    let rows: Vec<(i64, String)> = query.fetch_all(&mut *connection).await.map_err(failed)?;
-    let rows = rows.iter().filter(|it| ids.contains(&it.0.cast_unsigned()));
-    let parsed = rows.map(|(_, entry)| serde_json::from_str(entry));
-    let parsed = parsed.collect::<Result<_, _>>();
-    parsed.map_err(|error| failed(sqlx::Error::Decode(error.into())))
+    let entries = database.rows(statement!("SELECT id, entry FROM imported_image"), |row| {
+        let is_wanted = ids.contains(&number(row)?.cast_unsigned());
+        is_wanted
+            .then(|| json_column(row, "entry", "imported image"))
+            .transpose()
+    });
+    Ok(entries.await?.into_iter().flatten().collect())
 }
 
 /// Replaces the entries with the `stored` ids by those of `list`. Each `changed` image gets a line in the audit log.
@@ -44,26 +41,17 @@ pub(super) async fn write(
 ) -> Result<(), DatabaseError> {
     let new = Vec::from_iter(list.others_than(stored));
     let mut tx = database.begin().await?;
-    let work = async {
-        for id in stored - &list.ids() {
-            let query = sqlx::query("DELETE FROM imported_image WHERE id = $1");
-            query.bind(id.cast_signed()).execute(&mut *tx).await?;
-        }
-        for image in new {
-            let entry = serde_json::to_string(image);
-            let sql =
-                "INSERT INTO imported_image (id, entry) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-            sqlx::query(sql)
-                .bind(image.id().cast_signed())
-                .bind(entry.map_err(|error| sqlx::Error::Encode(error.into()))?)
-                .execute(&mut *tx)
-                .await?;
-        }
-        for ImportRow { name, digest, .. } in changed {
-            audit::add(&mut tx, actor, action, name, digest).await?;
-        }
-        Ok(())
-    };
-    work.await.map_err(|error| database.failed(error))?;
-    tx.commit(database).await
+    for id in stored - &list.ids() {
+        let sql = "DELETE FROM imported_image WHERE id = $1";
+        tx.run(statement!(sql, id.cast_signed())).await?;
+    }
+    for image in new {
+        let sql = "INSERT INTO imported_image (id, entry) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+        tx.run(statement!(sql, image.id().cast_signed(), JsonText(image)))
+            .await?;
+    }
+    for ImportRow { name, digest, .. } in changed {
+        audit::add(&mut tx, actor, action, name, digest).await?;
+    }
+    tx.commit().await
 }

@@ -23,10 +23,10 @@ use sqlx::any::AnyRow;
 use super::{JobRequest, Jobs, MAX_IMAGES};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
-use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::database::statement::{JsonText, json_column, statement};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::membership::MembershipState;
 use crate::membership::unheard::{NodeContact, summarise};
-use crate::users::accounts::decode;
 use crate::users::hash_of;
 
 pub(super) mod board;
@@ -169,17 +169,14 @@ impl Pins {
         change: NamedChange<'_>,
         plan: &PinPlan,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let insert = async |tx: &mut WriteTransaction| {
-            let query = sqlx::query(
-                "INSERT INTO pin (name, plan, version, made_by) VALUES ($1, $2, 1, $3)",
-            )
-            .bind(change.name.as_str().to_owned())
-            .bind(serde_json::to_string(plan).map_err(invalid_pin)?)
-            .bind(change.actor.to_owned());
-            query.execute(&mut **tx).await.map(drop)
-        };
+        let sql = "INSERT INTO pin (name, plan, version, made_by) VALUES ($1, $2, 1, $3)";
+        let insert = statement!(sql, change.name.as_str(), JsonText(plan), change.actor);
         let detail = plan.job.to_string();
-        self.written(TABLE.create(&self.database, change, &detail, insert).await)
+        self.written(
+            TABLE
+                .create(&self.database, change, (&detail).into(), insert)
+                .await,
+        )
     }
 
     /// # Errors
@@ -189,14 +186,14 @@ impl Pins {
         change: NamedChange<'_>,
         plan: &PinPlan,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |tx: &mut WriteTransaction| {
-            let query = sqlx::query("UPDATE pin SET plan = $1 WHERE name = $2")
-                .bind(serde_json::to_string(plan).map_err(invalid_pin)?)
-                .bind(change.name.as_str().to_owned());
-            query.execute(&mut **tx).await.map(drop)
-        };
+        let sql = "UPDATE pin SET plan = $1 WHERE name = $2";
+        let update = statement!(sql, JsonText(plan), change.name.as_str());
         let detail = plan.job.to_string();
-        self.written(TABLE.change(&self.database, change, &detail, update).await)
+        self.written(
+            TABLE
+                .change(&self.database, change, (&detail).into(), update)
+                .await,
+        )
     }
 
     /// # Errors
@@ -302,16 +299,10 @@ impl Pins {
 }
 
 fn stored_pin(row: &AnyRow) -> Result<ImagePin, sqlx::Error> {
-    let plan: String = row.try_get("plan")?;
-    let plan: PinPlan = serde_json::from_str(&plan).map_err(invalid_pin)?;
     Ok(named_pin(
-        plan,
+        json_column(row, "plan", "pin")?,
         row.try_get("name")?,
         row.try_get("made_by")?,
         row.try_get("version")?,
     ))
-}
-
-fn invalid_pin(error: serde_json::Error) -> sqlx::Error {
-    decode(Invalid::new("pin", error.to_string()))
 }

@@ -21,9 +21,9 @@ use super::cron::Cron;
 use super::{IdempotencyKey, JobError, JobRequest, Jobs, Requester};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
-use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::database::statement::{JsonText, Statement, json_column, statement};
+use crate::database::{DatabaseError, ManagerDatabase};
 use crate::time::now;
-use crate::users::accounts::decode;
 
 /// Interval between checks for due schedules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,20 +92,13 @@ impl Schedules {
         change: NamedChange<'_>,
         settings: &ScheduleSettings,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let insert = async |tx: &mut WriteTransaction| {
-            let sql = "INSERT INTO schedule (name, cron, plan, version, made_by, next, trouble)
-                VALUES ($1, $2, $3, 1, $4, $5, $6)";
-            let query = sqlx::query(sql)
-                .bind(change.name.as_str().to_owned())
-                .bind(settings.cron.to_string())
-                .bind(json(&settings.plan)?)
-                .bind(change.actor.to_owned())
-                .bind(settings.next())
-                .bind(self.jobs.unlabelled(&settings.plan.to));
-            query.execute(&mut **tx).await.map(drop)
-        };
+        let sql = "INSERT INTO schedule (name, cron, plan, next, trouble, made_by, version)
+            VALUES ($1, $2, $3, $4, $5, $6, 1)";
+        let insert = self.storing(sql, change.name, settings).bind(change.actor);
         let detail = settings.to_string();
-        TABLE.create(&self.database, change, &detail, insert).await
+        TABLE
+            .create(&self.database, change, (&detail).into(), insert)
+            .await
     }
 
     /// Changes a schedule.
@@ -117,19 +110,20 @@ impl Schedules {
         change: NamedChange<'_>,
         settings: &ScheduleSettings,
     ) -> Result<ChangeOutcome, DatabaseError> {
-        let update = async |tx: &mut WriteTransaction| {
-            let sql = "UPDATE schedule SET cron = $1, plan = $2, next = $3, trouble = $4
-                WHERE name = $5";
-            let query = sqlx::query(sql)
-                .bind(settings.cron.to_string())
-                .bind(json(&settings.plan)?)
-                .bind(settings.next())
-                .bind(self.jobs.unlabelled(&settings.plan.to))
-                .bind(change.name.as_str().to_owned());
-            query.execute(&mut **tx).await.map(drop)
-        };
+        let sql =
+            "UPDATE schedule SET cron = $2, plan = $3, next = $4, trouble = $5 WHERE name = $1";
+        let update = self.storing(sql, change.name, settings);
         let detail = settings.to_string();
-        TABLE.change(&self.database, change, &detail, update).await
+        TABLE
+            .change(&self.database, change, (&detail).into(), update)
+            .await
+    }
+
+    /// `sql` with the values of `name`, `cron`, `plan`, `next` and `trouble`.
+    fn storing(&self, sql: &'static str, name: &Name, settings: &ScheduleSettings) -> Statement {
+        let (cron, plan) = (settings.cron.to_string(), JsonText(&settings.plan));
+        let trouble = self.jobs.unlabelled(&settings.plan.to);
+        statement!(sql, name.as_str(), cron, plan, settings.next(), trouble)
     }
 
     /// Removes a schedule and keeps its jobs.
@@ -168,14 +162,8 @@ impl Schedules {
     /// Creates the jobs of schedules that are due at `now`; returns how many were due.
     pub(super) async fn fire(&self, now: i64) -> Result<usize, DatabaseError> {
         let sql = "SELECT * FROM schedule WHERE next <= $1 ORDER BY next LIMIT $2";
-        let mut connection = self.database.read().await?;
-        let rows = sqlx::query(sql)
-            .bind(now)
-            .bind(MAX_JOBS_PER_CHECK)
-            .fetch_all(&mut *connection)
-            .await;
-        drop(connection);
-        let due = self.schedules(rows)?;
+        let due = statement!(sql, now, MAX_JOBS_PER_CHECK);
+        let due = self.database.rows(due, schedule).await?;
         for schedule in &due {
             match self.begin(schedule).await? {
                 ScheduleOutcome::Later => {}
@@ -244,17 +232,11 @@ impl Schedules {
         let sql = "UPDATE schedule SET next = $1, last = $2, last_job = COALESCE($3, last_job),
             trouble = $4 WHERE name = $5 AND next = $2";
         let mut tx = self.database.begin().await?;
-        sqlx::query(sql)
-            // A schedule without a next time stays, but does not fire again.
-            .bind(next.unwrap_or(i64::MAX))
-            .bind(due)
-            .bind(result.ok().map(str::to_owned))
-            .bind(trouble)
-            .bind(name.clone())
-            .execute(&mut *tx)
-            .await
-            .map_err(|error| self.database.failed(error))?;
-        tx.commit(&self.database).await
+        // A schedule without a next time stays, but does not fire again.
+        let (next, job) = (next.unwrap_or(i64::MAX), result.ok().map(str::to_owned));
+        tx.run(statement!(sql, next, due, job, trouble, name.as_str()))
+            .await?;
+        tx.commit().await
     }
 
     /// Hides secrets, and adds why the last job has failed.
@@ -267,14 +249,6 @@ impl Schedules {
             schedule.trouble = Some(format!("the last job has failed: {why}"));
         }
         Ok(schedule.without_secrets())
-    }
-
-    fn schedules(
-        &self,
-        rows: Result<Vec<AnyRow>, sqlx::Error>,
-    ) -> Result<Vec<Schedule>, DatabaseError> {
-        let read = rows.and_then(|rows| rows.iter().map(schedule).collect());
-        read.map_err(|error| self.database.failed(error))
     }
 }
 
@@ -299,17 +273,10 @@ impl std::fmt::Display for ScheduleSettings {
 }
 
 fn schedule(row: &AnyRow) -> Result<Schedule, sqlx::Error> {
-    let plan: String = row.try_get("plan")?;
-    let invalid = |error: serde_json::Error| {
-        decode(darner_proto::invalid::Invalid::new(
-            "schedule",
-            error.to_string(),
-        ))
-    };
     Ok(Schedule {
         name: row.try_get("name")?,
         cron: row.try_get("cron")?,
-        job: serde_json::from_str(&plan).map_err(invalid)?,
+        job: json_column(row, "plan", "schedule")?,
         by: row.try_get("made_by")?,
         next_ms: row.try_get("next")?,
         last_ms: row.try_get("last")?,
@@ -317,14 +284,4 @@ fn schedule(row: &AnyRow) -> Result<Schedule, sqlx::Error> {
         trouble: row.try_get("trouble")?,
         version: row.try_get("version")?,
     })
-}
-
-fn json(plan: &JobPlan) -> Result<String, sqlx::Error> {
-    let invalid = |error: serde_json::Error| {
-        decode(darner_proto::invalid::Invalid::new(
-            "schedule",
-            error.to_string(),
-        ))
-    };
-    serde_json::to_string(plan).map_err(invalid)
 }

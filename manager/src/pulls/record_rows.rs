@@ -199,7 +199,10 @@ pub(super) async fn list(
         .and("started_ms <", filter.until_ms)
         .and_term(after, filter.after.map(|(value, id)| [value, id.get()]));
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-    let rows = conditions.rows(connection, SELECT, order, limit).await?;
+    let rows = conditions
+        .select(SELECT, order, limit)
+        .fetch_all(connection)
+        .await?;
     let pulls = rows.iter().filter_map(|row| parse(row, visibility, now_ms));
     Ok(pulls.map(shape).collect())
 }
@@ -240,7 +243,8 @@ pub(super) async fn get(
 ) -> Result<Option<PullView>, sqlx::Error> {
     let conditions = visible(visibility, now_ms).and("id =", Some(id.get()));
     let rows = conditions
-        .rows(connection, SELECT, "ORDER BY node", 1)
+        .select(SELECT, "ORDER BY node", 1)
+        .fetch_all(connection)
         .await?;
     Ok(rows.first().and_then(|row| parse(row, visibility, now_ms)))
 }

@@ -179,7 +179,7 @@ async fn a_report_that_fails_half_way_counts_when_it_is_repeated() {
         ] {
             let mut tx = database.begin().await.unwrap();
             fetch(&mut tx, sql, vec![]).await.unwrap();
-            tx.commit(&database).await.unwrap();
+            tx.commit().await.unwrap();
             assert_eq!(
                 writer.store(&numbered(2), now_ms()).await.is_ok(),
                 pulls == 2
@@ -597,7 +597,7 @@ async fn totals_from_before_patches_are_kept() {
         ] {
             fetch(&mut tx, sql, vec![]).await.unwrap();
         }
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
         let history = PullHistory::new(test_db.open().await, Default::default());
         assert_eq!(savings(&history).await.total.counts(), [1, 2, 3, 4, 0]);
@@ -630,7 +630,7 @@ async fn a_database_from_before_pulls_keeps_its_rows_and_takes_reports() {
         )
         .await
         .unwrap();
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
 
         let database = test_db.open().await;

@@ -85,7 +85,8 @@ pub(super) async fn latest(
 ) -> Result<Vec<WaitSample>, sqlx::Error> {
     let (select, order) = ("SELECT * FROM pod_wait", "ORDER BY ready_at_ms DESC");
     let rows = conditions
-        .rows(connection, select, order, MAX_SAMPLES as i64)
+        .select(select, order, MAX_SAMPLES as i64)
+        .fetch_all(connection)
         .await?;
     let sample = |row: &AnyRow| {
         let lacked: String = row.try_get("lacked").ok()?;

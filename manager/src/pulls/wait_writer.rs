@@ -81,7 +81,7 @@ impl PodWaitWriter {
                 wait_rows::expire(&mut tx, now_ms).await.map_err(failed)?;
             }
             let new = add(&mut tx, waits, now_ms).await.map_err(failed)?;
-            tx.commit(database).await.map(|()| new)
+            tx.commit().await.map(|()| new)
         };
         let (new, totals) = database.with_timeout(write).await?;
         if is_due {

@@ -194,7 +194,7 @@ impl PullReportWriter {
             added.map_err(failed)?;
             let totals = add_totals(&mut tx, &new, has_interrupted, traffic, now_ms).await;
             let totals = totals.map_err(failed)?;
-            tx.commit(database).await?;
+            tx.commit().await?;
             let metrics = &self.queue.metrics;
             totals.iter().for_each(|total| metrics.count(total));
             metrics

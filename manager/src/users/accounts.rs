@@ -2,11 +2,12 @@
 
 use darner_api::name::Name;
 use darner_api::users::{Account, UserRole};
+use sqlx::Row as _;
 use sqlx::any::AnyRow;
-use sqlx::{AnyConnection, Row as _};
 
 use crate::database::audit;
 use crate::database::conditions::SqlConditions;
+use crate::database::statement::{Statement, decode, number, statement};
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,9 +39,8 @@ pub async fn create(
     password: &str,
 ) -> Result<(), DatabaseError> {
     let mut tx = database.begin().await?;
-    let added = add(&mut tx, actor, name, role, password).await;
-    added.map_err(|error| database.failed(error))?;
-    tx.commit(database).await
+    add(&mut tx, actor, name, role, password).await?;
+    tx.commit().await
 }
 
 pub(super) async fn add(
@@ -49,17 +49,12 @@ pub(super) async fn add(
     name: &Name,
     role: UserRole,
     password: &str,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), DatabaseError> {
     let sql = "INSERT INTO account (name, role, password, created, version)
         VALUES ($1, $2, $3, $4, 1)";
-    sqlx::query(sql)
-        .bind(name.as_str().to_owned())
-        .bind(role.as_str())
-        .bind(password.to_owned())
-        .bind(crate::time::now())
-        .execute(&mut **tx)
-        .await?;
-    audit::add(tx, actor, "user.create", name.as_str(), role.as_str()).await
+    let (name, role, now) = (name.as_str(), role.as_str(), crate::time::now());
+    tx.run(statement!(sql, name, role, password, now)).await?;
+    audit::add(tx, actor, "user.create", name, role).await
 }
 
 /// Whether any account exists.
@@ -67,10 +62,8 @@ pub(super) async fn add(
 /// # Errors
 /// The database cannot be read.
 pub async fn any(database: &ManagerDatabase) -> Result<bool, DatabaseError> {
-    let mut connection = database.read().await?;
-    let first = sqlx::query("SELECT name FROM account LIMIT 1");
-    let first = first.fetch_optional(&mut *connection).await;
-    Ok(first.map_err(|error| database.failed(error))?.is_some())
+    let first = database.row(statement!("SELECT name FROM account LIMIT 1"), |_| Ok(()));
+    Ok(first.await?.is_some())
 }
 
 /// Other accounts may come first, through the local socket or single sign-on.
@@ -78,15 +71,11 @@ pub async fn any(database: &ManagerDatabase) -> Result<bool, DatabaseError> {
 /// # Errors
 /// The database cannot be read.
 pub async fn has_admin(database: &ManagerDatabase) -> Result<bool, DatabaseError> {
-    let mut connection = database.read().await?;
-    let counted = count_admins(&mut connection).await;
-    Ok(counted.map_err(|error| database.failed(error))? > 0)
+    Ok(database.row(count_admins(), number).await? > Some(0))
 }
 
-pub(super) async fn count_admins(connection: &mut AnyConnection) -> Result<i64, sqlx::Error> {
-    sqlx::query_scalar("SELECT count(*) FROM account WHERE role = 'admin'")
-        .fetch_one(connection)
-        .await
+pub(super) fn count_admins() -> Statement {
+    statement!("SELECT count(*) FROM account WHERE role = 'admin'")
 }
 
 /// Lists at most `limit` accounts by name, starting behind `after`; of one role if given.
@@ -99,23 +88,11 @@ pub async fn list(
     after: &str,
     limit: i64,
 ) -> Result<Vec<Account>, DatabaseError> {
-    let failed = |error| database.failed(error);
-    let mut connection = database.read().await?;
-    let rows = SqlConditions::default()
+    let selected = SqlConditions::default()
         .and("name >", Some(after))
         .and("role =", role.map(UserRole::as_str))
-        .rows(
-            &mut connection,
-            "SELECT * FROM account",
-            "ORDER BY name",
-            limit,
-        )
-        .await
-        .map_err(failed)?;
-    rows.iter()
-        .map(account)
-        .collect::<Result<_, _>>()
-        .map_err(failed)
+        .select("SELECT * FROM account", "ORDER BY name", limit);
+    database.rows(selected, account).await
 }
 
 /// Reads an account.
@@ -126,10 +103,7 @@ pub async fn get(
     database: &ManagerDatabase,
     name: &Name,
 ) -> Result<Option<Account>, DatabaseError> {
-    let mut connection = database.read().await?;
-    let found = row(&mut connection, name).await;
-    let found = found.and_then(|row| row.as_ref().map(account).transpose());
-    found.map_err(|error| database.failed(error))
+    database.row(select(name), account).await
 }
 
 /// Stored instead of a hash for accounts without a password; no password matches it.
@@ -143,19 +117,11 @@ pub async fn with_password(
     database: &ManagerDatabase,
     name: &Name,
 ) -> Result<Option<(Account, String)>, DatabaseError> {
-    let mut connection = database.read().await?;
-    let found = row(&mut connection, name).await.and_then(|row| match row {
-        Some(row) => {
-            let password: String = row.try_get("password")?;
-            // Accounts of an identity provider have no password and cannot log in with one.
-            let known = (password != NO_PASSWORD)
-                .then(|| account(&row))
-                .transpose()?;
-            Ok(known.map(|account| (account, password)))
-        }
-        None => Ok(None),
+    let found = database.row(select(name), |row| {
+        Ok((account(row)?, row.try_get::<String, _>("password")?))
     });
-    found.map_err(|error| database.failed(error))
+    // Accounts of an identity provider have no password and cannot log in with one.
+    Ok(found.await?.filter(|(_, password)| password != NO_PASSWORD))
 }
 
 /// Changes an account if it has the expected version. Its sessions end, and its tokens are limited
@@ -170,40 +136,23 @@ pub async fn change(
     expected: Option<i64>,
     change: AccountChange,
 ) -> Result<AccountOutcome, DatabaseError> {
-    let failed = |error| database.failed(error);
     let mut tx = database.begin().await?;
-    let checked = check(&mut tx, database, name, expected, change.role).await;
-    let checked = checked.map_err(failed)?;
+    let checked = check(&mut tx, database, name, expected, change.role).await?;
     if checked != AccountOutcome::Applied {
         return Ok(checked);
     }
-    let work = async {
-        let sql = "UPDATE account SET role = COALESCE($2, role),
-            password = COALESCE($3, password), version = version + 1 WHERE name = $1";
-        sqlx::query(sql)
-            .bind(name.as_str().to_owned())
-            .bind(change.role.map(|role| role.as_str().to_owned()))
-            .bind(change.password.clone())
-            .execute(&mut *tx)
-            .await?;
-        sqlx::query("DELETE FROM session WHERE account = $1")
-            .bind(name.as_str().to_owned())
-            .execute(&mut *tx)
-            .await?;
-        let role = change.role.map(|role| format!("role {}", role.as_str()));
-        let password = change.password.as_ref().map(|_| "password".to_owned());
-        let detail: Vec<_> = role.into_iter().chain(password).collect();
-        audit::add(
-            &mut tx,
-            actor,
-            "user.change",
-            name.as_str(),
-            &detail.join(", "),
-        )
-        .await
-    };
-    work.await.map_err(failed)?;
-    tx.commit(database).await?;
+    let sql = "UPDATE account SET role = COALESCE($2, role),
+        password = COALESCE($3, password), version = version + 1 WHERE name = $1";
+    let (name, role) = (name.as_str(), change.role.map(|it| it.as_str().to_owned()));
+    tx.run(statement!(sql, name, role.clone(), change.password.clone()))
+        .await?;
+    tx.run(statement!("DELETE FROM session WHERE account = $1", name))
+        .await?;
+    let role = role.map(|role| format!("role {role}"));
+    let password = change.password.map(|_| "password".to_owned());
+    let detail: Vec<_> = role.into_iter().chain(password).collect();
+    audit::add(&mut tx, actor, "user.change", name, &detail.join(", ")).await?;
+    tx.commit().await?;
     Ok(AccountOutcome::Applied)
 }
 
@@ -217,22 +166,15 @@ pub async fn remove(
     name: &Name,
     expected: Option<i64>,
 ) -> Result<AccountOutcome, DatabaseError> {
-    let failed = |error| database.failed(error);
     let mut tx = database.begin().await?;
-    let checked = check(&mut tx, database, name, expected, Some(UserRole::Viewer)).await;
-    let checked = checked.map_err(failed)?;
+    let checked = check(&mut tx, database, name, expected, Some(UserRole::Viewer)).await?;
     if checked != AccountOutcome::Applied {
         return Ok(checked);
     }
-    let work = async {
-        sqlx::query("DELETE FROM account WHERE name = $1")
-            .bind(name.as_str().to_owned())
-            .execute(&mut *tx)
-            .await?;
-        audit::add(&mut tx, actor, "user.remove", name.as_str(), "").await
-    };
-    work.await.map_err(failed)?;
-    tx.commit(database).await?;
+    let sql = "DELETE FROM account WHERE name = $1";
+    tx.run(statement!(sql, name.as_str())).await?;
+    audit::add(&mut tx, actor, "user.remove", name.as_str(), "").await?;
+    tx.commit().await?;
     Ok(AccountOutcome::Applied)
 }
 
@@ -243,24 +185,20 @@ async fn check(
     name: &Name,
     expected: Option<i64>,
     role: Option<UserRole>,
-) -> Result<AccountOutcome, sqlx::Error> {
+) -> Result<AccountOutcome, DatabaseError> {
     if database.is_shared() {
         // Otherwise two administrators could remove each other at the same time.
-        sqlx::query("LOCK TABLE account IN SHARE ROW EXCLUSIVE MODE")
-            .execute(&mut **tx)
+        tx.run(statement!("LOCK TABLE account IN SHARE ROW EXCLUSIVE MODE"))
             .await?;
     }
-    let Some(row) = row(tx, name).await? else {
+    let Some(account) = tx.row(select(name), account).await? else {
         return Ok(AccountOutcome::NotFound);
     };
-    let account = account(&row)?;
     if expected.is_some_and(|expected| expected != account.version) {
         return Ok(AccountOutcome::Stale);
     }
     let loses = account.role == UserRole::Admin && role.is_some_and(|role| role < UserRole::Admin);
-    let admins: i64 = sqlx::query_scalar("SELECT count(*) FROM account WHERE role = 'admin'")
-        .fetch_one(&mut **tx)
-        .await?;
+    let admins = tx.number(count_admins()).await?;
     Ok(if loses && admins <= 1 {
         AccountOutcome::LastAdmin
     } else {
@@ -268,11 +206,8 @@ async fn check(
     })
 }
 
-async fn row(connection: &mut AnyConnection, name: &Name) -> Result<Option<AnyRow>, sqlx::Error> {
-    sqlx::query("SELECT * FROM account WHERE name = $1")
-        .bind(name.as_str().to_owned())
-        .fetch_optional(connection)
-        .await
+pub(super) fn select(name: &Name) -> Statement {
+    statement!("SELECT * FROM account WHERE name = $1", name.as_str())
 }
 
 fn account(row: &AnyRow) -> Result<Account, sqlx::Error> {
@@ -283,8 +218,4 @@ fn account(row: &AnyRow) -> Result<Account, sqlx::Error> {
         created_ms: row.try_get("created")?,
         version: row.try_get("version")?,
     })
-}
-
-pub(crate) fn decode(error: darner_proto::invalid::Invalid) -> sqlx::Error {
-    sqlx::Error::Decode(Box::new(error))
 }

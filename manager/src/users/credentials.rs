@@ -6,13 +6,14 @@ use std::time::Duration;
 use darner_api::name::Name;
 use darner_api::users::{TokenInfo, UserRole};
 use darner_service::secret::Secret;
+use sqlx::Row as _;
 use sqlx::any::AnyRow;
-use sqlx::{AnyConnection, Row as _};
 
-use super::accounts::{self, decode};
+use super::accounts;
 use super::{INVITATION, SESSION, TOKEN_PREFIX, hash_of};
 use crate::database::audit;
-use crate::database::{DatabaseError, ManagerDatabase};
+use crate::database::statement::{decode, statement};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::random;
 use crate::time::{milliseconds, now};
 
@@ -76,7 +77,6 @@ pub async fn by_token(
 ) -> Result<Option<ApiCaller>, DatabaseError> {
     let sql = "SELECT account.name, account.role, token.id, token.role AS most FROM token
         JOIN account ON account.name = token.account WHERE token.hash = $1 AND token.expires > $2";
-    let found = find_by_secret(database, sql, token).await?;
     let caller = |row: &AnyRow| {
         let token_role: UserRole = text(row, "most")?.parse().map_err(decode)?;
         let id = text(row, "id")?;
@@ -84,8 +84,9 @@ pub async fn by_token(
         caller.role = caller.role.min(token_role);
         Ok(caller)
     };
-    let found = found.as_ref().map(caller).transpose();
-    found.map_err(|error| database.failed(error))
+    database
+        .row(statement!(sql, hash_of(token), now()), caller)
+        .await
 }
 
 /// Authenticates a session; `None` if it is unknown or has expired.
@@ -99,27 +100,13 @@ pub async fn by_session(
     let sql = "SELECT account.name, account.role, session.csrf FROM session
         JOIN account ON account.name = session.account
         WHERE session.hash = $1 AND session.expires > $2";
-    let found = find_by_secret(database, sql, secret).await?;
     let caller = |row: &AnyRow| {
         let csrf = text(row, "csrf")?;
         caller(row, ApiCredential::Session { csrf })
     };
-    let found = found.as_ref().map(caller).transpose();
-    found.map_err(|error| database.failed(error))
-}
-
-async fn find_by_secret(
-    database: &ManagerDatabase,
-    sql: &'static str,
-    secret: &str,
-) -> Result<Option<AnyRow>, DatabaseError> {
-    let mut connection = database.read().await?;
-    let found = sqlx::query(sql)
-        .bind(hash_of(secret))
-        .bind(now())
-        .fetch_optional(&mut *connection)
-        .await;
-    found.map_err(|error| database.failed(error))
+    database
+        .row(statement!(sql, hash_of(secret), now()), caller)
+        .await
 }
 
 fn caller(row: &AnyRow, by: ApiCredential) -> Result<ApiCaller, sqlx::Error> {
@@ -154,36 +141,27 @@ pub async fn create_token(
         created_ms: now(),
         expires_ms: now().saturating_add(milliseconds(lifetime)),
     };
-    let failed = |error| database.failed(error);
     let mut tx = database.begin().await?;
-    let work = async {
-        let has: i64 = sqlx::query_scalar("SELECT count(*) FROM token WHERE account = $1")
-            .bind(info.user.clone())
-            .fetch_one(&mut *tx)
-            .await?;
-        if has >= MAX_TOKENS {
-            return Ok(false);
-        }
-        let sql = "INSERT INTO token (id, account, label, role, hash, created, expires)
-            VALUES ($1, $2, $3, $4, $5, $6, $7)";
-        sqlx::query(sql)
-            .bind(info.id.clone())
-            .bind(info.user.clone())
-            .bind(info.label.clone())
-            .bind(role.as_str())
-            .bind(hash_of(&secret))
-            .bind(info.created_ms)
-            .bind(info.expires_ms)
-            .execute(&mut *tx)
-            .await?;
-        let detail = format!("{label:?}, {}", role.as_str());
-        audit::add(&mut tx, &caller.actor(), "token.create", &info.id, &detail).await?;
-        Ok(true)
-    };
-    if !work.await.map_err(failed)? {
+    let count = statement!("SELECT count(*) FROM token WHERE account = $1", &*info.user);
+    if tx.number(count).await? >= MAX_TOKENS {
         return Ok(None);
     }
-    tx.commit(database).await?;
+    let sql = "INSERT INTO token (id, account, label, role, hash, created, expires)
+        VALUES ($1, $2, $3, $4, $5, $6, $7)";
+    let insert = statement!(
+        sql,
+        &*info.id,
+        &*info.user,
+        label,
+        role.as_str(),
+        hash_of(&secret),
+        info.created_ms,
+        info.expires_ms
+    );
+    tx.run(insert).await?;
+    let detail = format!("{label:?}, {}", role.as_str());
+    audit::add(&mut tx, &caller.actor(), "token.create", &info.id, &detail).await?;
+    tx.commit().await?;
     Ok(Some((info, Secret::new(secret))))
 }
 
@@ -197,17 +175,9 @@ pub async fn tokens(
     after: &str,
     limit: i64,
 ) -> Result<Vec<TokenInfo>, DatabaseError> {
-    let failed = |error| database.failed(error);
-    let mut connection = database.read().await?;
     let sql = "SELECT id, account, label, role, created, expires FROM token
         WHERE id > $1 AND ($2 = '' OR account = $2) ORDER BY id LIMIT $3";
-    let rows = sqlx::query(sql)
-        .bind(after.to_owned())
-        .bind(of.map(|name| name.as_str()).unwrap_or_default().to_owned())
-        .bind(limit)
-        .fetch_all(&mut *connection)
-        .await
-        .map_err(failed)?;
+    let of = of.map(Name::as_str).unwrap_or_default();
     let info = |row: &AnyRow| {
         Ok(TokenInfo {
             id: text(row, "id")?,
@@ -218,10 +188,7 @@ pub async fn tokens(
             expires_ms: row.try_get("expires")?,
         })
     };
-    rows.iter()
-        .map(info)
-        .collect::<Result<_, _>>()
-        .map_err(failed)
+    database.rows(statement!(sql, after, of, limit), info).await
 }
 
 /// Revokes a token; users other than administrators can revoke only their own. Returns whether
@@ -234,25 +201,17 @@ pub async fn revoke(
     caller: &ApiCaller,
     id: &str,
 ) -> Result<bool, DatabaseError> {
-    let failed = |error| database.failed(error);
     let own = match caller.role {
         UserRole::Admin => String::new(),
         UserRole::Viewer | UserRole::Operator => caller.account.to_string(),
     };
     let mut tx = database.begin().await?;
     let sql = "DELETE FROM token WHERE id = $1 AND ($2 = '' OR account = $2)";
-    let removed = sqlx::query(sql)
-        .bind(id.to_owned())
-        .bind(own)
-        .execute(&mut *tx)
-        .await
-        .map_err(failed)?;
-    if removed.rows_affected() == 0 {
+    if tx.run(statement!(sql, id, own)).await? == 0 {
         return Ok(false);
     }
-    let noted = audit::add(&mut tx, &caller.actor(), "token.revoke", id, "").await;
-    noted.map_err(failed)?;
-    tx.commit(database).await?;
+    audit::add(&mut tx, &caller.actor(), "token.revoke", id, "").await?;
+    tx.commit().await?;
     Ok(true)
 }
 
@@ -265,28 +224,25 @@ pub async fn begin(
     account: &Name,
 ) -> Result<NewSession, DatabaseError> {
     let mut tx = database.begin().await?;
-    let started = insert_session(&mut tx, account).await;
-    let session = started.map_err(|error| database.failed(error))?;
-    tx.commit(database).await?;
+    let session = insert_session(&mut tx, account).await?;
+    tx.commit().await?;
     Ok(session)
 }
 
 pub(super) async fn insert_session(
-    connection: &mut AnyConnection,
+    tx: &mut WriteTransaction,
     account: &Name,
-) -> Result<NewSession, sqlx::Error> {
+) -> Result<NewSession, DatabaseError> {
     let secret = random::hexadecimal::<32>();
     let csrf = random::hexadecimal::<16>();
-    sqlx::query("DELETE FROM session WHERE expires < $1")
-        .bind(now())
-        .execute(&mut *connection)
-        .await?;
-    sqlx::query("INSERT INTO session (hash, account, csrf, expires) VALUES ($1, $2, $3, $4)")
-        .bind(hash_of(&secret))
-        .bind(account.as_str().to_owned())
-        .bind(csrf.clone())
-        .bind(now().saturating_add(milliseconds(SESSION)))
-        .execute(connection)
+    let sql = "DELETE FROM session WHERE expires < $1";
+    tx.run(statement!(sql, now())).await?;
+    let sql = "INSERT INTO session (hash, account, csrf, expires) VALUES ($1, $2, $3, $4)";
+    let (hash, expires) = (
+        hash_of(&secret),
+        now().saturating_add(milliseconds(SESSION)),
+    );
+    tx.run(statement!(sql, hash, account.as_str(), &*csrf, expires))
         .await?;
     Ok(NewSession {
         secret: Secret::new(secret),
@@ -300,12 +256,9 @@ pub(super) async fn insert_session(
 /// The database fails, and the session stays valid.
 pub async fn end(database: &ManagerDatabase, secret: &str) -> Result<(), DatabaseError> {
     let mut tx = database.begin().await?;
-    let ended = sqlx::query("DELETE FROM session WHERE hash = $1")
-        .bind(hash_of(secret))
-        .execute(&mut *tx)
-        .await;
-    ended.map_err(|error| database.failed(error))?;
-    tx.commit(database).await
+    let sql = "DELETE FROM session WHERE hash = $1";
+    tx.run(statement!(sql, hash_of(secret))).await?;
+    tx.commit().await
 }
 
 /// Creates the secret of a setup link if there is no administrator.
@@ -316,21 +269,14 @@ pub async fn invite(database: &ManagerDatabase) -> Result<Option<Secret>, Databa
     if accounts::has_admin(database).await? {
         return Ok(None);
     }
-    let failed = |error| database.failed(error);
     let secret = random::hexadecimal::<32>();
     let mut tx = database.begin().await?;
-    sqlx::query("DELETE FROM invitation WHERE expires < $1")
-        .bind(now())
-        .execute(&mut *tx)
-        .await
-        .map_err(failed)?;
-    sqlx::query("INSERT INTO invitation (hash, expires) VALUES ($1, $2)")
-        .bind(hash_of(&secret))
-        .bind(now().saturating_add(milliseconds(INVITATION)))
-        .execute(&mut *tx)
-        .await
-        .map_err(failed)?;
-    tx.commit(database).await?;
+    let sql = "DELETE FROM invitation WHERE expires < $1";
+    tx.run(statement!(sql, now())).await?;
+    let sql = "INSERT INTO invitation (hash, expires) VALUES ($1, $2)";
+    let expires = now().saturating_add(milliseconds(INVITATION));
+    tx.run(statement!(sql, hash_of(&secret), expires)).await?;
+    tx.commit().await?;
     Ok(Some(Secret::new(secret)))
 }
 
@@ -345,28 +291,16 @@ pub async fn accept(
     name: &Name,
     password: &str,
 ) -> Result<Option<NewSession>, DatabaseError> {
-    let failed = |error| database.failed(error);
     let mut tx = database.begin().await?;
-    let work = async {
-        // Deleting the row locks it: of two concurrent requests, the second finds it gone.
-        let sql = "DELETE FROM invitation WHERE hash = $1 AND expires > $2";
-        let used = sqlx::query(sql)
-            .bind(hash_of(secret))
-            .bind(now())
-            .execute(&mut *tx)
-            .await?;
-        if used.rows_affected() == 0 || accounts::count_admins(&mut tx).await? > 0 {
-            return Ok(None);
-        }
-        sqlx::query("DELETE FROM invitation")
-            .execute(&mut *tx)
-            .await?;
-        accounts::add(&mut tx, "setup-link", name, UserRole::Admin, password).await?;
-        insert_session(&mut tx, name).await.map(Some)
-    };
-    let work = work.await.map_err(failed)?;
-    if work.is_some() {
-        tx.commit(database).await?;
+    // Deleting the row locks it: of two concurrent requests, the second finds it gone.
+    let sql = "DELETE FROM invitation WHERE hash = $1 AND expires > $2";
+    let used = tx.run(statement!(sql, hash_of(secret), now())).await?;
+    if used == 0 || tx.number(accounts::count_admins()).await? > 0 {
+        return Ok(None);
     }
-    Ok(work)
+    tx.run(statement!("DELETE FROM invitation")).await?;
+    accounts::add(&mut tx, "setup-link", name, UserRole::Admin, password).await?;
+    let session = insert_session(&mut tx, name).await?;
+    tx.commit().await?;
+    Ok(Some(session))
 }

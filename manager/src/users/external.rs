@@ -9,12 +9,13 @@
 use darner_api::name::Name;
 use darner_api::users::UserRole;
 use serde::{Deserialize, Serialize};
-use sqlx::{AnyConnection, Row as _};
+use sqlx::Row as _;
 
-use super::accounts::{NO_PASSWORD, decode};
+use super::accounts::{self, NO_PASSWORD};
 use super::credentials::{NewSession, insert_session};
 use super::hash_of;
 use crate::database::audit;
+use crate::database::statement::{JsonText, decode, json_column, statement};
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::time::{milliseconds, now};
 
@@ -62,28 +63,15 @@ pub async fn begin(
     pending: &PendingLogin,
 ) -> Result<(), DatabaseError> {
     let mut tx = database.begin().await?;
-    let started = async {
-        let sql = "DELETE FROM oidc_login WHERE expires < $1 OR state NOT IN
-            (SELECT state FROM oidc_login ORDER BY expires DESC LIMIT $2)";
-        sqlx::query(sql)
-            .bind(now())
-            .bind(MAX_PENDING - 1)
-            .execute(&mut *tx)
-            .await?;
-        let document = serde_json::to_string(pending).map_err(invalid_login)?;
-        let expires = now().saturating_add(milliseconds(super::LOGIN_TIMEOUT));
-        sqlx::query(
-            "INSERT INTO oidc_login (state, browser, document, expires) VALUES ($1, $2, $3, $4)",
-        )
-        .bind(hash_of(state))
-        .bind(hash_of(browser))
-        .bind(document)
-        .bind(expires)
-        .execute(&mut *tx)
-        .await
-    };
-    started.await.map_err(|error| database.failed(error))?;
-    tx.commit(database).await
+    let sql = "DELETE FROM oidc_login WHERE expires < $1 OR state NOT IN
+        (SELECT state FROM oidc_login ORDER BY expires DESC LIMIT $2)";
+    tx.run(statement!(sql, now(), MAX_PENDING - 1)).await?;
+    let sql = "INSERT INTO oidc_login (state, browser, document, expires) VALUES ($1, $2, $3, $4)";
+    let (state, browser) = (hash_of(state), hash_of(browser));
+    let expires = now().saturating_add(milliseconds(super::LOGIN_TIMEOUT));
+    tx.run(statement!(sql, state, browser, JsonText(pending), expires))
+        .await?;
+    tx.commit().await
 }
 
 /// Takes the login of that state, if it was started in the same browser and has not expired. It can
@@ -99,19 +87,11 @@ pub async fn end(
     let mut tx = database.begin().await?;
     let sql = "DELETE FROM oidc_login WHERE state = $1 AND browser = $2 AND expires > $3
         RETURNING document";
-    let found = sqlx::query(sql)
-        .bind(hash_of(state))
-        .bind(hash_of(browser))
-        .bind(now())
-        .fetch_optional(&mut *tx)
-        .await;
-    let pending = found.and_then(|row| {
-        let document: Option<String> = row.map(|row| row.try_get("document")).transpose()?;
-        let pending = document.map(|document| serde_json::from_str(&document));
-        pending.transpose().map_err(invalid_login)
-    });
-    let pending = pending.map_err(|error| database.failed(error))?;
-    tx.commit(database).await?;
+    let take = statement!(sql, hash_of(state), hash_of(browser), now());
+    let pending = tx
+        .row(take, |row| json_column(row, "document", "login"))
+        .await?;
+    tx.commit().await?;
     Ok(pending)
 }
 
@@ -125,24 +105,17 @@ pub async fn log_in(
     role: UserRole,
 ) -> Result<LoginOutcome, DatabaseError> {
     let mut tx = database.begin().await?;
-    let outcome = async {
-        let Some(name) = account(&mut tx, external_user, role).await? else {
-            return Ok(LoginOutcome::NameTaken);
-        };
-        Ok(LoginOutcome::LoggedIn(
-            insert_session(&mut tx, &name).await?,
-        ))
-    };
-    let outcome = outcome.await.map_err(|error| database.failed(error));
-    match outcome {
-        Ok(LoginOutcome::LoggedIn(session)) => {
-            tx.commit(database).await?;
-            Ok(LoginOutcome::LoggedIn(session))
-        }
+    let name = match account(&mut tx, external_user, role).await {
         // Another request created an account of that name at the same time.
-        Err(error) if error.is_duplicate() => Ok(LoginOutcome::NameTaken),
-        other => other,
-    }
+        Err(error) if error.is_duplicate() => None,
+        name => name?,
+    };
+    let Some(name) = name else {
+        return Ok(LoginOutcome::NameTaken);
+    };
+    let session = insert_session(&mut tx, &name).await?;
+    tx.commit().await?;
+    Ok(LoginOutcome::LoggedIn(session))
 }
 
 /// Finds or creates the account of a user; `None` if its name belongs to another account.
@@ -150,34 +123,26 @@ async fn account(
     tx: &mut WriteTransaction,
     external_user: &ExternalUser,
     role: UserRole,
-) -> Result<Option<Name>, sqlx::Error> {
+) -> Result<Option<Name>, DatabaseError> {
     if let Some((name, had)) = known(tx, &external_user.subject).await? {
         if had != role {
             let sql = "UPDATE account SET role = $1, version = version + 1 WHERE name = $2";
-            sqlx::query(sql)
-                .bind(role.as_str())
-                .bind(name.as_str().to_owned())
-                .execute(&mut **tx)
+            tx.run(statement!(sql, role.as_str(), name.as_str()))
                 .await?;
             let what = format!("role {}", role.as_str());
             audit::add(tx, ACTOR, "user.change", name.as_str(), &what).await?;
         }
         return Ok(Some(name));
     }
-    let taken: i64 = sqlx::query_scalar("SELECT count(*) FROM account WHERE name = $1")
-        .bind(external_user.name.as_str().to_owned())
-        .fetch_one(&mut **tx)
-        .await?;
-    if taken > 0 {
+    let ExternalUser { name, subject, .. } = external_user;
+    if tx.row(accounts::select(name), |_| Ok(())).await?.is_some() {
         return Ok(None);
     }
-    super::accounts::add(tx, ACTOR, &external_user.name, role, NO_PASSWORD).await?;
-    sqlx::query("UPDATE account SET subject = $1 WHERE name = $2")
-        .bind(external_user.subject.clone())
-        .bind(external_user.name.as_str().to_owned())
-        .execute(&mut **tx)
+    accounts::add(tx, ACTOR, name, role, NO_PASSWORD).await?;
+    let sql = "UPDATE account SET subject = $1 WHERE name = $2";
+    tx.run(statement!(sql, subject.as_str(), name.as_str()))
         .await?;
-    Ok(Some(external_user.name.clone()))
+    Ok(Some(name.clone()))
 }
 
 /// Ends the sessions and revokes the tokens of a user who has lost access.
@@ -189,44 +154,28 @@ pub async fn revoke_access(
     external_user: &ExternalUser,
 ) -> Result<(), DatabaseError> {
     let mut tx = database.begin().await?;
-    let gone = async {
-        let Some((name, _)) = known(&mut tx, &external_user.subject).await? else {
-            return Ok(());
-        };
-        for sql in [
-            "DELETE FROM session WHERE account = $1",
-            "DELETE FROM token WHERE account = $1",
-        ] {
-            let query = sqlx::query(sql).bind(name.as_str().to_owned());
-            query.execute(&mut *tx).await?;
-        }
-        let what = "is in no group that is let in: sessions and tokens end";
-        audit::add(&mut tx, ACTOR, "user.change", name.as_str(), what).await
+    let Some((name, _)) = known(&mut tx, &external_user.subject).await? else {
+        return Ok(());
     };
-    let gone: Result<(), sqlx::Error> = gone.await;
-    gone.map_err(|error| database.failed(error))?;
-    tx.commit(database).await
+    for sql in [
+        "DELETE FROM session WHERE account = $1",
+        "DELETE FROM token WHERE account = $1",
+    ] {
+        tx.run(statement!(sql, name.as_str())).await?;
+    }
+    let what = "is in no group that is let in: sessions and tokens end";
+    audit::add(&mut tx, ACTOR, "user.change", name.as_str(), what).await?;
+    tx.commit().await
 }
 
 async fn known(
-    connection: &mut AnyConnection,
+    tx: &mut WriteTransaction,
     subject: &str,
-) -> Result<Option<(Name, UserRole)>, sqlx::Error> {
-    let row = sqlx::query("SELECT name, role FROM account WHERE subject = $1")
-        .bind(subject.to_owned())
-        .fetch_optional(connection)
-        .await?;
-    let Some(row) = row else { return Ok(None) };
-    let (name, role): (String, String) = (row.try_get("name")?, row.try_get("role")?);
-    Ok(Some((
-        name.parse().map_err(decode)?,
-        role.parse().map_err(decode)?,
-    )))
-}
-
-fn invalid_login(error: serde_json::Error) -> sqlx::Error {
-    decode(darner_proto::invalid::Invalid::new(
-        "login",
-        error.to_string(),
-    ))
+) -> Result<Option<(Name, UserRole)>, DatabaseError> {
+    let select = statement!("SELECT name, role FROM account WHERE subject = $1", subject);
+    let found = tx.row(select, |row| {
+        let (name, role): (String, String) = (row.try_get("name")?, row.try_get("role")?);
+        Ok((name.parse().map_err(decode)?, role.parse().map_err(decode)?))
+    });
+    found.await
 }

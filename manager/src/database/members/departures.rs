@@ -1,11 +1,12 @@
 //! The [roster](crate::membership::roster) as rows, which all managers over one database share.
 
 use darner_proto::id::HostId;
-use sqlx::{AnyConnection, Row as _};
+use sqlx::Row as _;
 
 use super::rows::{ClockOffset, parse_member};
 use crate::database::audit;
-use crate::database::{DatabaseError, ManagerDatabase};
+use crate::database::statement::{JsonText, statement};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::members::Members;
 use crate::membership::roster::{Departure, RosterChange};
 
@@ -14,9 +15,7 @@ pub(crate) async fn load(
     database: &ManagerDatabase,
     members: &Members,
 ) -> Result<(), DatabaseError> {
-    let mut connection = database.read().await?;
-    let stored = read(&mut connection).await;
-    members.roster_read(stored.map_err(|error| database.failed(error))?);
+    members.roster_read(read(database).await?);
     Ok(())
 }
 
@@ -29,10 +28,9 @@ pub(crate) async fn sync(
     if !changes.is_empty() {
         let mut tx = database.begin().await?;
         for (id, change) in &changes {
-            let written = write(&mut tx, id, change).await;
-            written.map_err(|error| database.failed(error))?;
+            write(&mut tx, id, change).await?;
         }
-        tx.commit(database).await?;
+        tx.commit().await?;
         members.roster_stored(changes);
     }
     if database.is_shared() {
@@ -48,37 +46,34 @@ pub(crate) async fn audit_removal(
     actor: &str,
 ) -> Result<(), DatabaseError> {
     let mut tx = database.begin().await?;
-    let added = audit::add(&mut tx, actor, "node.remove", id.as_str(), "").await;
-    added.map_err(|error| database.failed(error))?;
-    tx.commit(database).await
+    audit::add(&mut tx, actor, "node.remove", id.as_str(), "").await?;
+    tx.commit().await
 }
 
-async fn read(connection: &mut AnyConnection) -> Result<Vec<Departure>, sqlx::Error> {
-    let mut departures = Vec::new();
-    let all = sqlx::query("SELECT * FROM departure");
-    for row in all.fetch_all(connection).await? {
-        if let Some((_, record)) = parse_member(&row, ClockOffset::default())? {
-            departures.push(Departure {
-                record,
-                since_ms: row.try_get::<i64, _>("since")?.unsigned_abs(),
-                has_left: row.try_get::<i64, _>("has_left")? != 0,
-            });
-        }
-    }
-    Ok(departures)
+async fn read(database: &ManagerDatabase) -> Result<Vec<Departure>, DatabaseError> {
+    let departures = database.rows(statement!("SELECT * FROM departure"), |row| {
+        let Some((_, record)) = parse_member(row, ClockOffset::default())? else {
+            return Ok(None);
+        };
+        Ok(Some(Departure {
+            record,
+            since_ms: row.try_get::<i64, _>("since")?.unsigned_abs(),
+            has_left: row.try_get::<i64, _>("has_left")? != 0,
+        }))
+    });
+    Ok(departures.await?.into_iter().flatten().collect())
 }
 
 async fn write(
-    connection: &mut AnyConnection,
+    tx: &mut WriteTransaction,
     id: &HostId,
     change: &RosterChange,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), DatabaseError> {
     let (RosterChange::Put(departure) | RosterChange::PutIfMissing(departure)) = change else {
-        let delete = sqlx::query("DELETE FROM departure WHERE id = $1");
-        return delete.bind(id.as_str()).execute(connection).await.map(drop);
+        let delete = statement!("DELETE FROM departure WHERE id = $1", id.as_str());
+        return tx.run(delete).await.map(drop);
     };
     let host = &departure.record.host;
-    let labels = serde_json::to_string(&host.labels);
     let sql = "INSERT INTO departure
         (id, role, address, labels, signing_key, upload_slots, last_seen, since, has_left)
         VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
@@ -87,20 +82,20 @@ async fn write(
         upload_slots = excluded.upload_slots, last_seen = excluded.last_seen,
         since = excluded.since, has_left = excluded.has_left
         WHERE $10 = 1";
-    sqlx::query(sql)
-        .bind(id.as_str())
-        .bind(host.role.to_string())
-        .bind(host.address.as_str())
-        .bind(labels.map_err(|error| sqlx::Error::Encode(error.into()))?)
-        .bind(host.signing_key.map(|key| key.0.to_vec()))
-        .bind(i64::from(host.upload_slots))
-        .bind(departure.record.last_seen.cast_signed())
-        .bind(departure.since_ms.cast_signed())
-        .bind(i64::from(departure.has_left))
-        .bind(i64::from(matches!(change, RosterChange::Put(_))))
-        .execute(connection)
-        .await?;
-    Ok(())
+    let put = statement!(
+        sql,
+        id.as_str(),
+        host.role.to_string(),
+        host.address.as_str(),
+        JsonText(&host.labels),
+        host.signing_key.map(|key| key.0.to_vec()),
+        i64::from(host.upload_slots),
+        departure.record.last_seen.cast_signed(),
+        departure.since_ms.cast_signed(),
+        i64::from(departure.has_left),
+        i64::from(matches!(change, RosterChange::Put(_)))
+    );
+    tx.run(put).await.map(drop)
 }
 
 #[cfg(test)]
@@ -134,10 +129,7 @@ mod tests {
             one.register(node.clone()).unwrap();
             one.deregister(MemberKey::of(&node));
             assert_eq!(absent_and_left().await, (1, 0));
-            let away = read(&mut database.read().await.unwrap())
-                .await
-                .unwrap()
-                .remove(0);
+            let away = read(&database).await.unwrap().remove(0);
             assert_eq!(*away.record.host, node);
 
             one.leave(node.id.clone(), "test");
@@ -146,7 +138,7 @@ mod tests {
             write(&mut tx, &node.id, &RosterChange::PutIfMissing(away))
                 .await
                 .unwrap();
-            tx.commit(&database).await.unwrap();
+            tx.commit().await.unwrap();
             assert_eq!(
                 absent_and_left().await,
                 (0, 1),

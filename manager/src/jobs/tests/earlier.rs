@@ -25,7 +25,7 @@ async fn jobs_of_an_earlier_version_match_filters() {
         for sql in SINCE {
             sqlx::query(*sql).execute(&mut *tx).await.unwrap();
         }
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
 
         let database = test_db.open().await;

@@ -141,7 +141,7 @@ async fn concurrent_writes_of_a_job_are_both_stored() {
     let writing = rows::write(&database, &job.id, Some(&job), None);
     let letting_it_wait = async {
         wait_for_blocked_statement(&mut database.read().await.unwrap()).await;
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
     };
     let (written, ()) = tokio::join!(writing, letting_it_wait);
     assert_eq!(written.unwrap().unwrap().phase(), JobPhase::Done);
@@ -158,7 +158,7 @@ async fn a_job_lost_from_the_database_is_dropped() {
         let mut tx = database.begin().await.unwrap();
         let lost = sqlx::query("DELETE FROM job").execute(&mut *tx).await;
         assert_eq!(lost.unwrap().rows_affected(), 1);
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         jobs.step().await.unwrap();
         assert_eq!(jobs.running(), 0);
         assert_eq!(jobs.keep_alive(&key(Role::Seed, "seed"), vec![]).await, []);

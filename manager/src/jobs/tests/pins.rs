@@ -126,7 +126,7 @@ async fn a_database_from_before_pins_takes_them_and_other_managers_follow() {
         ] {
             sqlx::query(sql).execute(&mut *tx).await.unwrap();
         }
-        tx.commit(&database).await.unwrap();
+        tx.commit().await.unwrap();
         database.close().await;
 
         let database = test_db.open().await;

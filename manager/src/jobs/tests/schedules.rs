@@ -63,7 +63,7 @@ async fn a_stored_expression_that_is_now_refused_shows_its_error() {
     let mut tx = database.begin().await.unwrap();
     let as_in_0_6 = sqlx::query("UPDATE schedule SET cron = '0 0 5, * *'");
     as_in_0_6.execute(&mut *tx).await.unwrap();
-    tx.commit(&database).await.unwrap();
+    tx.commit().await.unwrap();
     let stored = async || schedules.get(&name).await.unwrap().unwrap();
     schedules.fire(stored().await.next_ms).await.unwrap();
     let after = stored().await;
