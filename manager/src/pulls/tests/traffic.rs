@@ -79,6 +79,36 @@ async fn a_pull_of_a_node_that_was_only_cut_off_counts_once() {
 }
 
 #[tokio::test]
+async fn the_savings_of_0_6_0_stay_as_they_are_and_the_week_begins_with_the_upgrade() {
+    for test_db in TestDatabase::each() {
+        let (database, before) = (test_db.open().await, now_ms() - DAY_MS);
+        let (mut writer, _) = manager(&database);
+        let report = running(1, PullKind::Pull, 3, 3);
+        writer.store(&[report], before).await.unwrap();
+        let mut tx = database.begin().await.unwrap();
+        for sql in [
+            "DROP TABLE traffic_total",
+            "DROP TABLE interrupted_pull",
+            "DELETE FROM _darner_additions WHERE version = 4",
+        ] {
+            tx.run(sqlx::query(sql)).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        database.close().await;
+
+        let (mut writer, history) = manager(&test_db.open().await);
+        writer.store(&[], now_ms()).await.unwrap();
+        let total = savings(&history).await.total;
+        assert_eq!((total.served_bytes, total.upstream_bytes), (0, 3 * MIB));
+        let week = history.week(TrafficScope::Registries).await;
+        assert!(
+            week.by_name.is_empty() && week.since_ms > now_ms() - HOUR_MS,
+            "{week:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_killed_preheat_has_served_no_client() {
     let test_db = TestDatabase::file();
     let (mut writer, history) = manager(&test_db.open().await);
