@@ -1,26 +1,20 @@
 //! The members' configuration, and facts about the manager.
 
 use axum::extract::State;
-use axum::response::Response;
 use maud::html;
 
-use super::layout::{ConsolePage, PageVisit};
-use crate::operations::problem::Problem;
+use super::layout::{ConsolePage, PageResult, PageVisit};
 use crate::operations::{self, Api};
 
-pub(super) async fn show(State(api): State<Api>, visit: PageVisit) -> Response {
-    visit.result(page(&api, &visit).await)
-}
-
-async fn page(api: &Api, visit: &PageVisit) -> Result<ConsolePage, Problem> {
+pub(super) async fn show(State(api): State<Api>, visit: PageVisit) -> PageResult {
     let database = api.database.name();
-    let published = operations::members::configuration(api, visit.authorized()?).await?;
+    let published = operations::members::configuration(&api, visit.authorized()?).await?;
     let between = if published.insecure {
         "plain text: [identity] insecure = true"
     } else {
         "mutual TLS 1.3"
     };
-    Ok(ConsolePage {
+    Ok(visit.page(&ConsolePage {
         title: "About".to_owned(),
         main: html! {
             dl.facts {
@@ -37,5 +31,5 @@ async fn page(api: &Api, visit: &PageVisit) -> Result<ConsolePage, Problem> {
             }
         },
         ..ConsolePage::default()
-    })
+    }))
 }

@@ -3,10 +3,9 @@
 //! The line of a change has the object's new state. The page compares that with the object's previous line.
 
 use axum::extract::State;
-use axum::response::Response;
 use maud::html;
 
-use super::layout::{self, ConsolePage, PageVisit};
+use super::layout::{self, ConsolePage, PageResult, PageVisit};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
 use super::text;
@@ -31,12 +30,9 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<AuditQuery>, Problem>,
-) -> Response {
-    match listing {
-        Ok(listing) => visit.list(&api, listing, false, page).await,
-        Err(problem) => visit.problem(&problem),
-    }
+    listing: ListQuery<AuditQuery>,
+) -> PageResult {
+    visit.list(&api, listing, false, page).await
 }
 
 async fn page(

@@ -22,7 +22,7 @@ use serde::Deserialize;
 use super::confirm::confirm_button_with;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{ConsolePage, PageVisit, action, see_other};
+use super::layout::{ConsolePage, PageResult, PageVisit, action, see_other};
 use super::search::{ListQuery, link};
 use super::table::ConsoleTable;
 use super::text;
@@ -41,8 +41,8 @@ const WAS: &str = "was";
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
     let table = ConsoleTable::<StoredCluster>::new("Clusters")
         .column(
             "Name",
@@ -62,19 +62,16 @@ pub(super) async fn list(
             )
         })
         .count("Blocked", |it| it.settings.rules.blocked.len() as u64);
-    let listed = async {
-        let (listing, found) = (listing?, api.clusters.all().await?);
-        Ok(ConsolePage {
-            title: "Clusters".to_owned(),
-            actions: html! { @if visit.may(operations::clusters::create) { (action("/new/cluster", "Create a cluster")) } },
-            main: html! {
-                p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster by position that it matches, or to " code { (DEFAULT) } "." }
-                (listing.whole(&table, found, &html! {}))
-            },
-            ..ConsolePage::default()
-        })
-    };
-    visit.result(listed.await)
+    let found = api.clusters.all().await?;
+    Ok(visit.page(&ConsolePage {
+        title: "Clusters".to_owned(),
+        actions: html! { @if visit.may(operations::clusters::create) { (action("/new/cluster", "Create a cluster")) } },
+        main: html! {
+            p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster by position that it matches, or to " code { (DEFAULT) } "." }
+            (listing.whole(&table, found, &html! {}))
+        },
+        ..ConsolePage::default()
+    }))
 }
 
 fn hosts(cluster: &StoredCluster) -> Markup {
@@ -92,18 +89,17 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-) -> Response {
-    let found = async { operations::clusters::show(&api, visit.authorized()?, name.clone()).await };
-    match found.await {
-        Ok(StoredCluster { settings, version, .. }) => visit.page(&ConsolePage {
-            title: format!("Cluster {name}"),
-            actions: html! { @if visit.may(operations::clusters::remove) { (remove_button(&visit, (&name, version))) } },
-            main: html! { (facts(&settings)) (registries(&visit, (&name, version), &settings)) },
-            forms: html! { @if visit.may(operations::clusters::replace) { (forms(&visit, (&name, version), &settings)) } },
-            ..ConsolePage::default()
-        }),
-        Err(problem) => visit.problem(&problem),
-    }
+) -> PageResult {
+    let StoredCluster {
+        settings, version, ..
+    } = operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
+    Ok(visit.page(&ConsolePage {
+        title: format!("Cluster {name}"),
+        actions: html! { @if visit.may(operations::clusters::remove) { (remove_button(&visit, (&name, version))) } },
+        main: html! { (facts(&settings)) (registries(&visit, (&name, version), &settings)) },
+        forms: html! { @if visit.may(operations::clusters::replace) { (forms(&visit, (&name, version), &settings)) } },
+        ..ConsolePage::default()
+    }))
 }
 
 fn facts(cluster: &ClusterSettings) -> Markup {
@@ -273,22 +269,18 @@ pub(super) async fn edit_registry(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-    query: Result<Query<RegistryQuery>, Problem>,
-) -> Response {
-    let page = async {
-        let Query(RegistryQuery { registry }) = query?;
-        let StoredCluster {
-            settings, version, ..
-        } = operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
-        rule_for(&settings, &registry).ok_or_else(|| Problem::no_such("registry", &registry))?;
-        let form = ClusterPart::Registry.form((&name, version), &settings, &registry);
-        Ok(ConsolePage {
-            title: format!("Registry {registry} of cluster {name}"),
-            main: form.show(&visit, &SubmittedForm::default()),
-            ..ConsolePage::default()
-        })
-    };
-    visit.result(page.await)
+    Query(RegistryQuery { registry }): Query<RegistryQuery>,
+) -> PageResult {
+    let StoredCluster {
+        settings, version, ..
+    } = operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
+    rule_for(&settings, &registry).ok_or_else(|| Problem::no_such("registry", &registry))?;
+    let form = ClusterPart::Registry.form((&name, version), &settings, &registry);
+    Ok(visit.page(&ConsolePage {
+        title: format!("Registry {registry} of cluster {name}"),
+        main: form.show(&visit, &SubmittedForm::default()),
+        ..ConsolePage::default()
+    }))
 }
 
 /// Applies to `blocks` what the user has changed in the form's list.
@@ -545,7 +537,7 @@ async fn change(
     visit: PageVisit,
     name: String,
     mut submitted: SubmittedForm,
-) -> Response {
+) -> PageResult {
     let changed = async {
         let version = match part {
             ClusterPart::Blocked => {
@@ -562,29 +554,28 @@ async fn change(
         .await
     };
     let Err(mut problem) = changed.await else {
-        return see_other(&format!("{AT}/{name}"));
+        return Ok(see_other(&format!("{AT}/{name}")));
     };
-    let found = async { operations::clusters::show(&api, visit.authorized()?, name.clone()).await };
-    match found.await {
-        Ok(StoredCluster {
-            settings, version, ..
-        }) => {
-            if problem.status() == StatusCode::PRECONDITION_FAILED {
-                let why = "Someone has changed this cluster since the form was opened. Its present settings are below. Check your input against them, and save again.";
-                problem = Problem::new(problem.status(), why);
-                submitted.forget("version");
-            }
-            let of = (&*name, version);
-            let form = part.form(of, &settings, submitted.get(WAS));
-            let page = ConsolePage {
-                title: format!("{} of cluster {name}", part.title()),
-                main: html! { (facts(&settings)) (registries(&visit, of, &settings)) (form.show(&visit, &submitted)) },
-                ..ConsolePage::default()
-            };
-            visit.rejected(&problem, page)
-        }
-        Err(_) => visit.problem(&problem),
+    let found = operations::clusters::show(&api, visit.authorized()?, name.clone());
+    let Ok(StoredCluster {
+        settings, version, ..
+    }) = found.await
+    else {
+        return Err(problem);
+    };
+    if problem.status() == StatusCode::PRECONDITION_FAILED {
+        let why = "Someone has changed this cluster since the form was opened. Its present settings are below. Check your input against them, and save again.";
+        problem = Problem::new(problem.status(), why);
+        submitted.forget("version");
     }
+    let of = (&*name, version);
+    let form = part.form(of, &settings, submitted.get(WAS));
+    let page = ConsolePage {
+        title: format!("{} of cluster {name}", part.title()),
+        main: html! { (facts(&settings)) (registries(&visit, of, &settings)) (form.show(&visit, &submitted)) },
+        ..ConsolePage::default()
+    };
+    Ok(visit.rejected(&problem, page))
 }
 
 macro_rules! changes {
@@ -594,7 +585,7 @@ macro_rules! changes {
             visit: PageVisit,
             Path(name): Path<String>,
             Extension(submitted): Extension<SubmittedForm>,
-        ) -> Response {
+        ) -> PageResult {
             change(ClusterPart::$part, api, visit, name, submitted).await
         }
     )*};
@@ -613,11 +604,8 @@ pub(super) async fn remove(
     visit: PageVisit,
     Path(name): Path<String>,
     Extension(submitted): Extension<SubmittedForm>,
-) -> Response {
-    let removed = async {
-        let change =
-            ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
-        operations::clusters::remove(&api, visit.authorized()?, change).await
-    };
-    visit.redirect(removed.await, AT)
+) -> PageResult {
+    let change = ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
+    operations::clusters::remove(&api, visit.authorized()?, change).await?;
+    Ok(see_other(AT))
 }

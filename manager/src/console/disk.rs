@@ -1,36 +1,25 @@
 //! The images, models and files that fill a node's disk.
 
 use axum::extract::{Path, State};
-use axum::response::Response;
 use darner_api::pulls::views::{count_text, item_name};
 use darner_proto::pulls::DiskItem;
 use maud::html;
 
-use super::layout::{self, BadgeTone, ConsolePage, PageVisit};
+use super::layout::{self, BadgeTone, ConsolePage, PageResult, PageVisit};
 use super::picture::Traffic;
 use super::pulls::{short_name, span};
 use super::search::ListQuery;
 use super::table::ConsoleTable;
 use super::text;
 use crate::operations::page::Page;
-use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-    listing: Result<ListQuery<Page>, Problem>,
-) -> Response {
-    visit.result(async { page(api, &visit, id, listing?).await }.await)
-}
-
-async fn page(
-    api: Api,
-    visit: &PageVisit,
-    id: String,
     listing: ListQuery<Page>,
-) -> Result<ConsolePage, Problem> {
+) -> PageResult {
     let disk = operations::pulls::disk(&api, visit.authorized()?, id).await?;
     let usage = disk.usage;
     let name = |item: &DiskItem| item_name(&item.name, item.digest);
@@ -54,7 +43,7 @@ async fn page(
         ("Files", usage.file_bytes),
         ("Other layers", usage.layer_bytes),
     ];
-    Ok(ConsolePage {
+    Ok(visit.page(&ConsolePage {
         title: format!("Disk of {}", disk.node),
         actions: layout::secondary_action(&format!("/nodes/{}", disk.node), "Show the node"),
         main: html! {
@@ -67,5 +56,5 @@ async fn page(
             }
         },
         ..ConsolePage::default()
-    })
+    }))
 }

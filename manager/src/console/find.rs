@@ -8,7 +8,7 @@ use darner_proto::digest::Digest;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::layout::{ConsolePage, PageVisit, see_other};
+use super::layout::{ConsolePage, PageResult, PageVisit, see_other};
 use super::search::link;
 use super::table::ConsoleTable;
 use super::{images, pulls, tasks, text};
@@ -31,12 +31,9 @@ pub(super) struct FindQuery {
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    query: Result<Query<FindQuery>, Problem>,
-) -> Response {
-    let found = async { find(&api, &visit, first_word(&query?.0.q)).await };
-    found
-        .await
-        .unwrap_or_else(|problem| visit.problem(&problem))
+    Query(query): Query<FindQuery>,
+) -> PageResult {
+    find(&api, &visit, first_word(&query.q)).await
 }
 
 async fn find(api: &Api, visit: &PageVisit, wanted: &str) -> Result<Response, Problem> {

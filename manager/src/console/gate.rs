@@ -1,7 +1,7 @@
 //! The middleware before every page: applies the API's authorisation to browsers.
 //!
 //! Visitors without a session are redirected to the login. Changes come from forms, which have the session's CSRF token
-//! in the field `csrf`; it is checked here, before any handler runs.
+//! in the field `csrf`; it is checked here, before any handler runs. A handler's [`Problem`] becomes a page here.
 
 use std::collections::BTreeMap;
 
@@ -126,8 +126,11 @@ pub(super) async fn authorize(
                 .as_ref()
                 .map(|it| access::Entitlement::new(&api, request.headers(), it));
             let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
-            let response = response
-                .unwrap_or_else(|_| layout::problem(caller.as_ref(), &access::timeout_problem()));
+            let response = response.unwrap_or_else(|_| access::timeout_problem().into_response());
+            let response = match response.extensions().get() {
+                Some(problem) => layout::problem(caller.as_ref(), problem),
+                None => response,
+            };
             access::Entitlement::guard(entitlement, response)
         }
         Ok(Err(problem)) if problem.status() == StatusCode::UNAUTHORIZED => {

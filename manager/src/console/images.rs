@@ -1,7 +1,6 @@
 //! The list of images, and one image: its layers and which nodes hold them.
 
 use axum::extract::{Path, State};
-use axum::response::Response;
 use darner_api::images::{
     ImageBlob, ImageHolder, ImageName, ImageQuery, ImageSummary, RolloutQuery, ShownImage,
 };
@@ -10,13 +9,12 @@ use darner_api::pulls::views::count_text;
 use darner_proto::hub::Revision;
 use maud::{Markup, html};
 
-use super::layout::{ConsolePage, PageVisit, action, next_page_link, secondary_action};
+use super::layout::{ConsolePage, PageResult, PageVisit, action, next_page_link, secondary_action};
 use super::picture::heat::{HeatRow, heat};
 use super::search::{Filter, ListQuery, link};
 use super::table::ConsoleTable;
 use super::{jobs, rollout, text};
 use crate::operations::page::Page as PageQuery;
-use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 const FILTERS: &[Filter] = &[
@@ -28,8 +26,8 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<ImageQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<ImageQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, |api, visit, listing| async move {
             let read = |query| async {
@@ -122,8 +120,8 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(digest): Path<String>,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
     let make = move |api: Api, visit: PageVisit, listing: ListQuery<PageQuery>| {
         let digest = digest.clone();
         async move {

@@ -12,7 +12,9 @@ use maud::{Markup, html};
 
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, see_other};
+use super::layout::{
+    self, BadgeTone, ConsolePage, PageResult, PageVisit, action, badge, see_other,
+};
 use super::picture::{self, Square};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
@@ -40,8 +42,8 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<JobQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<JobQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async { operations::jobs::list(&api, visit.authorized()?, query).await };
@@ -117,15 +119,12 @@ pub(super) struct NewJobQuery {
     images: String,
 }
 
-pub(super) async fn new(visit: PageVisit, query: Result<Query<NewJobQuery>, Problem>) -> Response {
-    match query {
-        Ok(Query(query)) => visit.page(&create_page(
-            &visit,
-            &query.images,
-            &SubmittedForm::default(),
-        )),
-        Err(problem) => visit.problem(&problem),
-    }
+pub(super) async fn new(visit: PageVisit, Query(query): Query<NewJobQuery>) -> Response {
+    visit.page(&create_page(
+        &visit,
+        &query.images,
+        &SubmittedForm::default(),
+    ))
 }
 
 /// A link to the form for a job, filled in with `image`.
@@ -223,7 +222,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
+) -> PageResult {
     visit
         .live(&api, id, move |api, visit, id| async move {
             let details = operations::jobs::show(&api, visit.authorized()?, id).await?;
@@ -443,25 +442,18 @@ pub(super) async fn cancel(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
-    let changed = async { operations::jobs::cancel(&api, visit.authorized()?, id).await };
-    after(&visit, changed.await)
+) -> PageResult {
+    let changed = operations::jobs::cancel(&api, visit.authorized()?, id).await?;
+    Ok(see_other(&format!("/jobs/{}", changed.job.id)))
 }
 
 pub(super) async fn retry(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
-    let changed = async { operations::jobs::retry(&api, visit.authorized()?, id).await };
-    after(&visit, changed.await)
-}
-
-fn after(visit: &PageVisit, changed: Result<ShownJob, Problem>) -> Response {
-    match changed {
-        Ok(details) => see_other(&format!("/jobs/{}", details.job.id)),
-        Err(problem) => visit.problem(&problem),
-    }
+) -> PageResult {
+    let changed = operations::jobs::retry(&api, visit.authorized()?, id).await?;
+    Ok(see_other(&format!("/jobs/{}", changed.job.id)))
 }
 
 #[cfg(test)]

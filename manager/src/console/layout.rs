@@ -20,6 +20,9 @@ use crate::users::credentials::{ApiCaller, ApiCredential};
 /// Number of items on one page of a list.
 pub(super) const ROWS: usize = 100;
 
+/// [The gate](super::gate) shows the problem as a page.
+pub(super) type PageResult = Result<Response, Problem>;
+
 #[derive(Debug, Default)]
 pub(super) struct ConsolePage {
     pub(super) title: String,
@@ -91,23 +94,9 @@ impl PageVisit {
         document(Some(self), page, false, StatusCode::OK)
     }
 
-    /// Serves a page, or why it cannot be shown.
-    pub(super) fn result(&self, page: Result<ConsolePage, Problem>) -> Response {
-        page.map_or_else(|problem| self.problem(&problem), |page| self.page(&page))
-    }
-
     /// Serves the result of a submitted form, if it is more than a redirect.
     pub(super) fn form_result(&self, page: &ConsolePage) -> Response {
         document(Some(self), page, false, StatusCode::CREATED)
-    }
-
-    pub(super) fn problem(&self, problem: &Problem) -> Response {
-        self::problem(Some(&self.caller), problem)
-    }
-
-    /// Redirects to `path` after a change, or shows why it failed.
-    pub(super) fn redirect<T>(&self, changed: Result<T, Problem>, path: &str) -> Response {
-        changed.map_or_else(|problem| self.problem(&problem), |_| see_other(path))
     }
 
     /// Serves the page of a form again, with what was typed, and why it was rejected.
@@ -126,43 +115,38 @@ impl PageVisit {
         api: &Api,
         of: W,
         mut render: impl FnMut(Api, PageVisit, W) -> F + Send + 'static,
-    ) -> Response
+    ) -> PageResult
     where
         W: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
         if !self.is_stream {
-            return match render(api.clone(), self.clone(), of).await {
-                Ok(page) => document(Some(&self), &page, true, StatusCode::OK),
-                Err(problem) => self.problem(&problem),
-            };
+            let page = render(api.clone(), self.clone(), of).await?;
+            return Ok(document(Some(&self), &page, true, StatusCode::OK));
         }
         let (visit, api, streams) = (self.clone(), api.clone(), api.streams.clone());
         let render_main = move || {
             let rendered = render(api.clone(), visit.clone(), of.clone());
             async move { Ok(LiveState::of("main", rendered.await?.main.into_string())) }
         };
-        match streams.follow(render_main).await {
-            Ok(stream) => stream,
-            Err(problem) => self.problem(&problem),
-        }
+        streams.follow(render_main).await
     }
 
-    /// Serves a live page of a list, or why its query is invalid.
+    /// Serves a live page of a list.
     pub(super) async fn search<Q, F>(
         self,
         api: &Api,
-        listing: Result<ListQuery<Q>, Problem>,
+        listing: ListQuery<Q>,
         render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
-    ) -> Response
+    ) -> PageResult
     where
         Q: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
-        match listing {
-            Ok(listing) if self.is_stream => self.live(api, listing, render).await,
-            Ok(listing) => self.list(api, listing, true, render).await,
-            Err(problem) => self.problem(&problem),
+        if self.is_stream {
+            self.live(api, listing, render).await
+        } else {
+            self.list(api, listing, true, render).await
         }
     }
 
@@ -173,22 +157,17 @@ impl PageVisit {
         listing: ListQuery<Q>,
         is_live: bool,
         mut render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F,
-    ) -> Response {
+    ) -> PageResult {
         match render(api.clone(), self.clone(), listing.clone()).await {
-            Ok(page) => document(Some(&self), &page, is_live, StatusCode::OK),
+            Ok(page) => Ok(document(Some(&self), &page, is_live, StatusCode::OK)),
             Err(problem) if problem.status() == StatusCode::BAD_REQUEST => {
                 let page = render(api.clone(), self.clone(), listing.without_filters())
                     .await
                     .unwrap_or_default();
-                self.rejected(
-                    &problem,
-                    ConsolePage {
-                        main: html! {},
-                        ..page
-                    },
-                )
+                let main = html! {};
+                Ok(self.rejected(&problem, ConsolePage { main, ..page }))
             }
-            Err(problem) => self.problem(&problem),
+            Err(problem) => Err(problem),
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use axum::Extension;
 use axum::extract::{Path, State};
-use axum::response::Response;
 use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery};
 use darner_api::pulls::views::count_text;
 use darner_proto::id::Role as MemberRole;
@@ -11,7 +10,9 @@ use maud::{Markup, html};
 use super::confirm;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
+use super::layout::{
+    self, BadgeTone, ConsolePage, PageResult, PageVisit, action, badge, figures, see_other,
+};
 use super::picture::chart::{ChartQuery, ChartSteps};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
@@ -36,8 +37,8 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<NodeQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<NodeQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let table = node_table();
@@ -174,12 +175,8 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-    query: Result<Query<ChartQuery>, Problem>,
-) -> Response {
-    let span = match query {
-        Ok(Query(query)) => query.span,
-        Err(problem) => return visit.problem(&problem),
-    };
+    Query(ChartQuery { span }): Query<ChartQuery>,
+) -> PageResult {
     visit
         .live(&api, (id, span), move |api, visit, (id, span)| async move {
             let node = operations::overview::node(&api, visit.authorized()?, id.clone()).await?;
@@ -261,9 +258,9 @@ pub(super) async fn remove(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
-    let removed = async { operations::members::remove_node(&api, visit.authorized()?, id).await };
-    visit.redirect(removed.await, "/nodes")
+) -> PageResult {
+    operations::members::remove_node(&api, visit.authorized()?, id).await?;
+    Ok(see_other("/nodes"))
 }
 
 /// The form to revoke certificates by a node's id: a node that has left has no page.
@@ -284,19 +281,15 @@ pub(super) async fn revoke(
     State(api): State<Api>,
     visit: PageVisit,
     Extension(submitted): Extension<SubmittedForm>,
-) -> Response {
+) -> PageResult {
     let id = ["id", "what"].map(|name| submitted.get(name));
     let id = id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
-    let revoked =
-        async { operations::join::revoke_node(&api, visit.authorized()?, id.to_owned()).await };
-    match revoked.await {
-        Ok(revoked) => visit.form_result(&ConsolePage {
-            title: "Certificates revoked".to_owned(),
-            main: revocation(&revoked),
-            ..ConsolePage::default()
-        }),
-        Err(problem) => visit.problem(&problem),
-    }
+    let revoked = operations::join::revoke_node(&api, visit.authorized()?, id.to_owned()).await?;
+    Ok(visit.form_result(&ConsolePage {
+        title: "Certificates revoked".to_owned(),
+        main: revocation(&revoked),
+        ..ConsolePage::default()
+    }))
 }
 
 fn revocation(RevokedNode { id, known }: &RevokedNode) -> Markup {

@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::html;
 use serde::Deserialize;
 
-use super::layout::{self, ConsolePage, see_other};
+use super::layout::{self, ConsolePage, PageResult, see_other};
 use crate::api::access::{cookie, with_cookie, with_session};
 use crate::api::extract::Query;
 use crate::oidc::{LoginCallback, OidcError, OidcLogin};
@@ -38,51 +38,39 @@ pub(super) struct OidcCallbackParams {
 pub(super) async fn begin(
     State(api): State<Api>,
     params: Result<Query<OidcLoginParams>, Problem>,
-) -> Response {
+) -> PageResult {
     let Query(params) = params.unwrap_or(Query(OidcLoginParams::default()));
-    let started = async {
-        let to = super::account::local_path_or_empty(&params.to);
-        Ok::<_, Problem>(oidc_login(&api)?.begin(to).await?)
-    };
-    match started.await {
-        Ok(started) => {
-            let life = LOGIN_TIMEOUT.as_secs();
-            let cookie = format!(
-                "{COOKIE}={}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={life}",
-                started.browser
-            );
-            with_cookie(see_other(&started.url), &cookie)
-        }
-        Err(problem) => layout::problem(None, &problem),
-    }
+    let to = super::account::local_path_or_empty(&params.to);
+    let started = oidc_login(&api)?.begin(to).await?;
+    let life = LOGIN_TIMEOUT.as_secs();
+    let cookie = format!(
+        "{COOKIE}={}; Path=/; Secure; HttpOnly; SameSite=Lax; Max-Age={life}",
+        started.browser
+    );
+    Ok(with_cookie(see_other(&started.url), &cookie))
 }
 
 pub(super) async fn end(
     State(api): State<Api>,
     headers: HeaderMap,
     returned: Result<Query<OidcCallbackParams>, Problem>,
-) -> Response {
+) -> PageResult {
     let Query(returned) = returned.unwrap_or(Query(OidcCallbackParams::default()));
-    let ended = async {
-        if !returned.error.is_empty() {
-            // The text comes from the URL, which anyone can write into a link.
-            tracing::warn!("the provider refused a login");
-            return Err(Problem::forbidden(
-                "the provider did not log you in: try again",
-            ));
-        }
-        let browser = cookie(&headers, COOKIE).unwrap_or_default();
-        let callback = LoginCallback {
-            code: &returned.code,
-            state: &returned.state,
-            browser,
-        };
-        Ok(oidc_login(&api)?.end(&callback).await?)
-    };
-    match ended.await {
-        Ok((session, to)) => with_session(continue_page(&to), Some(&session)),
-        Err(problem) => layout::problem(None, &problem),
+    if !returned.error.is_empty() {
+        // The text comes from the URL, which anyone can write into a link.
+        tracing::warn!("the provider refused a login");
+        return Err(Problem::forbidden(
+            "the provider did not log you in: try again",
+        ));
     }
+    let browser = cookie(&headers, COOKIE).unwrap_or_default();
+    let callback = LoginCallback {
+        code: &returned.code,
+        state: &returned.state,
+        browser,
+    };
+    let (session, to) = oidc_login(&api)?.end(&callback).await?;
+    Ok(with_session(continue_page(&to), Some(&session)))
 }
 
 /// A page that leads on to `to`. A redirect would count as the provider's, and the browser would

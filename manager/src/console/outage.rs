@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::response::Response;
 use darner_api::outage::{ImageForecast, OutageForecast, OutageQuery, OutageVerdict};
 use maud::html;
 use tokio::sync::OnceCell;
 
-use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, banner};
+use super::layout::{BadgeTone, ConsolePage, PageResult, PageVisit, badge, banner};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
 use super::text;
@@ -43,8 +42,8 @@ impl ForecastOfVisit {
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<OutageSearch>, Problem>,
-) -> Response {
+    listing: ListQuery<OutageSearch>,
+) -> PageResult {
     let forecast = ForecastOfVisit::default();
     let render = move |api, visit, listing| page(api, visit, listing, forecast.clone());
     visit.search(&api, listing, render).await

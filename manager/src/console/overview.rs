@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::response::Response;
 use darner_api::jobs::{JobPhase, JobQuery, JobSummary};
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, ServedBytes, Severity};
 use darner_api::page::List;
@@ -17,7 +16,7 @@ use maud::{Markup, html};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
+use super::layout::{self, BadgeTone, ConsolePage, PageResult, PageVisit, action, badge, figures};
 use super::outage_pulls::OutagePulls;
 use super::picture::chart::{ChartQuery, ChartSteps, chart, spans};
 use super::picture::{self, BarPart, Traffic};
@@ -91,12 +90,8 @@ impl PullDigest {
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    query: Result<Query<ChartQuery>, Problem>,
-) -> Response {
-    let span = match query {
-        Ok(Query(query)) => query.span,
-        Err(problem) => return visit.problem(&problem),
-    };
+    Query(ChartQuery { span }): Query<ChartQuery>,
+) -> PageResult {
     let last = Arc::new(Mutex::new(None::<PullDigest>));
     visit
         .live(&api, (span, last), move |api, visit, (span, last)| async move {
@@ -106,7 +101,6 @@ pub(super) async fn show(
                 before => PullDigest::read(&api, &visit, before.as_ref()).await?,
             };
             let pulled = &*last.insert(pulled);
-            let saving = pulled.saving;
             let now = operations::overview::overview(&api, visit.authorized()?).await?;
             let wanted = TaskQuery {
                 limit: Some(1),
@@ -126,13 +120,13 @@ pub(super) async fn show(
                 main: html! {
                     (health(&now))
                     div { @if let Some(outage) = pulled.outage { (outage.draw()) } }
-                    div.overview { (headline(&now, saving)) }
+                    div.overview { (headline(&now, pulled.saving)) }
                     (attention(&now.problems, &pulled.bypasses))
                     (pulled.swarm.draw())
                     div.glance {
                         (throughput("/", span, &history))
                         div.card {
-                            (saving_bar(saving))
+                            (saving_bar(pulled.saving))
                             (running(&tasks, &jobs))
                             (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
                         }

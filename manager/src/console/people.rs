@@ -9,7 +9,7 @@ use maud::html;
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{ConsolePage, PageVisit, action, see_other};
+use super::layout::{ConsolePage, PageResult, PageVisit, action, see_other};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
 use super::text;
@@ -26,30 +26,25 @@ const FILTERS: &[Filter] = &[Filter::one_of(
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<UserQuery>, Problem>,
-) -> Response {
-    let listed = async {
-        let listing = listing?;
-        let read =
-            |query| async { operations::people::list(&api, visit.authorized()?, query).await };
-        let table = ConsoleTable::<Account>::new("Accounts")
-            .column(
-                "Name",
-                |it| html! { a href={ "/users/" (it.name) } { (it.name) } },
-            )
-            .sorted(|it| it.name.to_string())
-            .text("Role", |it| it.role.as_str())
-            .time("Created", |it| it.created_ms.unsigned_abs());
-        let users = listing.load(&table, read).await?;
-        Ok(ConsolePage {
-            title: "Users".to_owned(),
-            actions: action("/new/user", "Create an account"),
-            filters: listing.filters(FILTERS),
-            main: listing.draw(&table, &users, &html! { "No account has this role." }),
-            ..ConsolePage::default()
-        })
-    };
-    visit.result(listed.await)
+    listing: ListQuery<UserQuery>,
+) -> PageResult {
+    let read = |query| async { operations::people::list(&api, visit.authorized()?, query).await };
+    let table = ConsoleTable::<Account>::new("Accounts")
+        .column(
+            "Name",
+            |it| html! { a href={ "/users/" (it.name) } { (it.name) } },
+        )
+        .sorted(|it| it.name.to_string())
+        .text("Role", |it| it.role.as_str())
+        .time("Created", |it| it.created_ms.unsigned_abs());
+    let users = listing.load(&table, read).await?;
+    Ok(visit.page(&ConsolePage {
+        title: "Users".to_owned(),
+        actions: action("/new/user", "Create an account"),
+        filters: listing.filters(FILTERS),
+        main: listing.draw(&table, &users, &html! { "No account has this role." }),
+        ..ConsolePage::default()
+    }))
 }
 
 fn role(chosen: UserRole) -> FormField {
@@ -126,11 +121,9 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-) -> Response {
-    match page_of(&api, &visit, &name, &SubmittedForm::default()).await {
-        Ok(page) => visit.page(&page),
-        Err(problem) => visit.problem(&problem),
-    }
+) -> PageResult {
+    let page = page_of(&api, &visit, &name, &SubmittedForm::default()).await?;
+    Ok(visit.page(&page))
 }
 
 pub(super) async fn change(
@@ -138,7 +131,7 @@ pub(super) async fn change(
     visit: PageVisit,
     Path(name): Path<String>,
     Extension(submitted): Extension<SubmittedForm>,
-) -> Response {
+) -> PageResult {
     let changed = async {
         let change =
             ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
@@ -149,11 +142,11 @@ pub(super) async fn change(
         operations::people::change(&api, visit.authorized()?, change, wanted).await
     };
     let Err(problem) = changed.await else {
-        return see_other("/users");
+        return Ok(see_other("/users"));
     };
     match page_of(&api, &visit, &name, &submitted).await {
-        Ok(page) => visit.rejected(&problem, page),
-        Err(_) => visit.problem(&problem),
+        Ok(page) => Ok(visit.rejected(&problem, page)),
+        Err(_) => Err(problem),
     }
 }
 
@@ -161,10 +154,8 @@ pub(super) async fn remove(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-) -> Response {
-    let removed = async {
-        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
-        operations::people::remove(&api, visit.authorized()?, change).await
-    };
-    visit.redirect(removed.await, "/users")
+) -> PageResult {
+    let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+    operations::people::remove(&api, visit.authorized()?, change).await?;
+    Ok(see_other("/users"))
 }

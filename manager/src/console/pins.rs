@@ -9,21 +9,20 @@ use maud::{Markup, html};
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{plan, target_fields};
-use super::layout::{ConsolePage, PageVisit, action, see_other, unconfirmed};
+use super::layout::{ConsolePage, PageResult, PageVisit, action, see_other, unconfirmed};
 use super::search::ListQuery;
 use super::table::ConsoleTable;
 use super::text;
 use super::triggers::remove_button;
 use crate::operations::named::ResourceChange;
 use crate::operations::page::Page as PageQuery;
-use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, |api, visit, listing| async move {
             let pins = api.shown_to(&visit.caller, api.pins.list("").await?);
@@ -102,14 +101,12 @@ pub(super) async fn remove(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-) -> Response {
-    let removed = async {
-        operations::pins::remove(
-            &api,
-            visit.authorized()?,
-            ResourceChange::in_path(&visit.caller, &name, None)?,
-        )
-        .await
-    };
-    visit.redirect(removed.await, "/pins")
+) -> PageResult {
+    operations::pins::remove(
+        &api,
+        visit.authorized()?,
+        ResourceChange::in_path(&visit.caller, &name, None)?,
+    )
+    .await?;
+    Ok(see_other("/pins"))
 }

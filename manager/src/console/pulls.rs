@@ -1,7 +1,6 @@
 //! Pulls: the list, one pull with the timeline of its layers, and those that bypassed the mirror.
 
 use axum::extract::{Path, State};
-use axum::response::Response;
 use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
 use darner_api::pulls::totals::{BypassList, RegistryBypass};
@@ -13,7 +12,7 @@ use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, PulledLayer, Source
 use darner_service::clock::now_ms;
 use maud::{Markup, html};
 
-use super::layout::{self, BadgeTone, ConsolePage, PageVisit, badge, secondary_action};
+use super::layout::{self, BadgeTone, ConsolePage, PageResult, PageVisit, badge, secondary_action};
 use super::picture::{self, BarPart, Traffic};
 use super::search::{Filter, ListQuery, link};
 use super::table::{ConsoleTable, SortLink};
@@ -50,12 +49,13 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PullQuery>, Problem>,
-) -> Response {
-    match listing {
-        // A search may read all records, which is too much to repeat twice a second.
-        Ok(listing) if listing.is_filtered() => visit.list(&api, listing, false, list_page).await,
-        listing => visit.search(&api, listing, list_page).await,
+    listing: ListQuery<PullQuery>,
+) -> PageResult {
+    // A search may read all records, which is too much to repeat twice a second.
+    if listing.is_filtered() {
+        visit.list(&api, listing, false, list_page).await
+    } else {
+        visit.search(&api, listing, list_page).await
     }
 }
 
@@ -189,7 +189,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
+) -> PageResult {
     visit.live(&api, id, pull_page).await
 }
 
@@ -332,9 +332,9 @@ pub(super) fn short_name(name: &str) -> &str {
 pub(super) async fn bypasses(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PeriodQuery>, Problem>,
-) -> Response {
-    visit.result(async { bypasses_page(api, &visit, listing?.query).await }.await)
+    listing: ListQuery<PeriodQuery>,
+) -> PageResult {
+    Ok(visit.page(&bypasses_page(api, &visit, listing.query).await?))
 }
 
 async fn bypasses_page(

@@ -1,17 +1,15 @@
 //! Removals: start one from an image's page, list and follow them.
 
 use axum::extract::{Path, State};
-use axum::response::Response;
 use darner_api::images::ShownRemoval;
 use maud::{Markup, html};
 
 use super::confirm;
-use super::layout::{ConsolePage, PageVisit, see_other, unconfirmed};
+use super::layout::{ConsolePage, PageResult, PageVisit, see_other, unconfirmed};
 use super::search::ListQuery;
 use super::table::ConsoleTable;
 use super::text;
 use crate::operations::page::Page as PageQuery;
-use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 /// The button on an image's page that removes the image.
@@ -26,19 +24,16 @@ pub(super) async fn remove(
     State(api): State<Api>,
     visit: PageVisit,
     Path(digest): Path<String>,
-) -> Response {
-    let begun = async { operations::removals::remove(&api, visit.authorized()?, digest).await };
-    match begun.await {
-        Ok(removal) => see_other(&format!("/removals/{}", removal.number)),
-        Err(problem) => visit.problem(&problem),
-    }
+) -> PageResult {
+    let removal = operations::removals::remove(&api, visit.authorized()?, digest).await?;
+    Ok(see_other(&format!("/removals/{}", removal.number)))
 }
 
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async {
@@ -72,7 +67,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(number): Path<String>,
-) -> Response {
+) -> PageResult {
     visit
         .live(&api, number, move |api, visit, number| async move {
             let removal = operations::removals::show(&api, visit.authorized()?, number).await?;

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::response::Response;
 use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery, RolloutState};
 use maud::{Markup, html};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
-use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, banner};
+use super::layout::{BadgeTone, ConsolePage, PageResult, PageVisit, badge, banner};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
 use super::{jobs, text, waits};
@@ -33,8 +32,8 @@ pub(super) struct RolloutSearch {
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<RolloutSearch>, Problem>,
-) -> Response {
+    listing: ListQuery<RolloutSearch>,
+) -> PageResult {
     // The page is updated twice a second, and the registry is asked once.
     let meaning = Arc::new(OnceCell::new());
     let render = move |api, visit, listing| page(api, visit, listing, meaning.clone());

@@ -1,21 +1,19 @@
 //! The traffic that was saved in a period, and the images that saved most.
 
 use axum::extract::State;
-use axum::response::Response;
 use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
 use darner_api::pulls::totals::{RepositorySavings, Savings, SavingsStep, TrafficSums};
 use darner_api::pulls::views::{count_text, signed_size_text, utc_text};
 use darner_proto::pulls::HOUR_MS;
 use maud::{Markup, html};
 
-use super::layout::{self, BadgeTone, ConsolePage, PageVisit};
+use super::layout::{self, BadgeTone, ConsolePage, PageResult, PageVisit};
 use super::picture::Traffic;
 use super::picture::chart::hover_values;
 use super::pulls::key;
 use super::search::{ListQuery, link};
 use super::table::ConsoleTable;
 use super::{text, waits};
-use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 const CHART_HEIGHT: u64 = 1000;
@@ -27,16 +25,8 @@ const LONGEST_WAITS: usize = 10;
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PeriodQuery>, Problem>,
-) -> Response {
-    visit.result(async { page(api, &visit, listing?).await }.await)
-}
-
-async fn page(
-    api: Api,
-    visit: &PageVisit,
     listing: ListQuery<PeriodQuery>,
-) -> Result<ConsolePage, Problem> {
+) -> PageResult {
     let mut savings =
         operations::pulls::savings(&api, visit.authorized()?, listing.query.clone()).await?;
     let period = PeriodQuery {
@@ -58,7 +48,7 @@ async fn page(
         });
     }
     let empty = html! { "No node has reported traffic in this period. " a href="/pulls" { "Show all pulls" } "." };
-    Ok(ConsolePage {
+    Ok(visit.page(&ConsolePage {
         title: "Savings".to_owned(),
         filters: periods("/savings", &listing.query),
         main: html! {
@@ -71,7 +61,7 @@ async fn page(
             (waits::longest(&waited))
         },
         ..ConsolePage::default()
-    })
+    }))
 }
 
 /// Links to the same page for other periods.

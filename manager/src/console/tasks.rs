@@ -1,16 +1,14 @@
 //! Running downloads: all tasks with the links between their nodes, and one task with its pieces.
 
 use axum::extract::{Path, State};
-use axum::response::Response;
 use darner_api::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary};
 use maud::{Markup, html};
 
-use super::layout::{ConsolePage, PageVisit};
+use super::layout::{ConsolePage, PageResult, PageVisit};
 use super::picture::pieces::{Bar, piece_map};
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
 use super::{pulls, text};
-use crate::operations::problem::Problem;
 use crate::operations::tasks::{SwarmLink, Topology};
 use crate::operations::{self, Api};
 
@@ -30,8 +28,8 @@ const FILTERS: &[Filter] = &[
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<TaskQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<TaskQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             // One page of the API has the thousand downloads with the most nodes.
@@ -127,7 +125,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
+) -> PageResult {
     visit
         .live(&api, id, move |api, visit, id| async move {
             let task = operations::tasks::show(&api, visit.authorized()?, id).await?;

@@ -10,7 +10,7 @@ use maud::html;
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{ConsolePage, PageVisit, action};
+use super::layout::{ConsolePage, PageResult, PageVisit, action, see_other};
 use super::search::ListQuery;
 use super::table::ConsoleTable;
 use crate::operations::page::Page as PageQuery;
@@ -32,40 +32,35 @@ const JOIN_LIFETIMES: &[(u64, &str)] = &[(HOUR, "an hour"), (DAY, "a day"), (30 
 pub(super) async fn list(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
-    let listed = async {
-        let listing = listing?;
-        let read =
-            |query| async { operations::tokens::list(&api, visit.authorized()?, query).await };
-        let table = ConsoleTable::<TokenInfo>::new("Tokens for programs")
-            .column(
-                "Token",
-                |it| html! { span { (it.label) } " " code { (it.id) } },
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
+    let read = |query| async { operations::tokens::list(&api, visit.authorized()?, query).await };
+    let table = ConsoleTable::<TokenInfo>::new("Tokens for programs")
+        .column(
+            "Token",
+            |it| html! { span { (it.label) } " " code { (it.id) } },
+        )
+        .sorted(|it| it.label.clone())
+        .text("Account", |it| &it.user)
+        .text("Role", |it| it.role.as_str())
+        .time("Created", |it| it.created_ms.unsigned_abs())
+        .time("Expires", |it| it.expires_ms.unsigned_abs())
+        .column("Revoke", |it| {
+            confirm_button(
+                &visit,
+                &format!("/tokens/{}/revoke", it.id),
+                "Revoke",
+                &it.label,
             )
-            .sorted(|it| it.label.clone())
-            .text("Account", |it| &it.user)
-            .text("Role", |it| it.role.as_str())
-            .time("Created", |it| it.created_ms.unsigned_abs())
-            .time("Expires", |it| it.expires_ms.unsigned_abs())
-            .column("Revoke", |it| {
-                confirm_button(
-                    &visit,
-                    &format!("/tokens/{}/revoke", it.id),
-                    "Revoke",
-                    &it.label,
-                )
-            });
-        let tokens = listing.load(&table, read).await?;
-        let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
-        Ok(ConsolePage {
-            title: "Tokens".to_owned(),
-            actions: action("/new/token", "Create a token"),
-            main: listing.draw(&table, &tokens, &empty),
-            ..ConsolePage::default()
-        })
-    };
-    visit.result(listed.await)
+        });
+    let tokens = listing.load(&table, read).await?;
+    let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
+    Ok(visit.page(&ConsolePage {
+        title: "Tokens".to_owned(),
+        actions: action("/new/token", "Create a token"),
+        main: listing.draw(&table, &tokens, &empty),
+        ..ConsolePage::default()
+    }))
 }
 
 fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
@@ -135,36 +130,42 @@ pub(super) async fn revoke(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
-    let revoked = async { operations::tokens::revoke(&api, visit.authorized()?, id).await };
-    visit.redirect(revoked.await, "/tokens")
+) -> PageResult {
+    operations::tokens::revoke(&api, visit.authorized()?, id).await?;
+    Ok(see_other("/tokens"))
 }
 
 pub(super) async fn list_join(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
-    let listed = async {
-        let listing = listing?;
-        let read = |query| async { operations::join::list(&api, visit.authorized()?, query).await };
-        let table = ConsoleTable::<JoinTokenInfo>::new("Join tokens")
-            .text("Token", |it| &it.id)
-            .text("Role", |it| it.role.as_str())
-            .number("Used", |it| html! { (it.used) " of " @if let Some(uses) = it.uses { (uses) } @else { "any" } })
-            .sorted(|it| it.used)
-            .time("Expires", |it| it.expires_ms)
-            .column("Revoke", |it| confirm_button(&visit, &format!("/join-tokens/{}/revoke", it.id), "Revoke", &it.id));
-        let tokens = listing.load(&table, read).await?;
-        let empty = html! { "Mirrors, seeds and schedulers join the cluster with a join token. " a href="/new/join-token" { "Create one" } "." };
-        Ok(ConsolePage {
-            title: "Join tokens".to_owned(),
-            actions: action("/new/join-token", "Create a join token"),
-            main: listing.draw(&table, &tokens, &empty),
-            ..ConsolePage::default()
-        })
-    };
-    visit.result(listed.await)
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
+    let read = |query| async { operations::join::list(&api, visit.authorized()?, query).await };
+    let table = ConsoleTable::<JoinTokenInfo>::new("Join tokens")
+        .text("Token", |it| &it.id)
+        .text("Role", |it| it.role.as_str())
+        .number(
+            "Used",
+            |it| html! { (it.used) " of " @if let Some(uses) = it.uses { (uses) } @else { "any" } },
+        )
+        .sorted(|it| it.used)
+        .time("Expires", |it| it.expires_ms)
+        .column("Revoke", |it| {
+            confirm_button(
+                &visit,
+                &format!("/join-tokens/{}/revoke", it.id),
+                "Revoke",
+                &it.id,
+            )
+        });
+    let tokens = listing.load(&table, read).await?;
+    let empty = html! { "Mirrors, seeds and schedulers join the cluster with a join token. " a href="/new/join-token" { "Create one" } "." };
+    Ok(visit.page(&ConsolePage {
+        title: "Join tokens".to_owned(),
+        actions: action("/new/join-token", "Create a join token"),
+        main: listing.draw(&table, &tokens, &empty),
+        ..ConsolePage::default()
+    }))
 }
 
 fn create_join_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
@@ -226,7 +227,7 @@ pub(super) async fn revoke_join(
     State(api): State<Api>,
     visit: PageVisit,
     Path(id): Path<String>,
-) -> Response {
-    let revoked = async { operations::join::revoke(&api, visit.authorized()?, id).await };
-    visit.redirect(revoked.await, "/join-tokens")
+) -> PageResult {
+    operations::join::revoke(&api, visit.authorized()?, id).await?;
+    Ok(see_other("/join-tokens"))
 }

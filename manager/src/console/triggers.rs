@@ -10,13 +10,12 @@ use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, target_fields};
-use super::layout::{ConsolePage, PageVisit, action, secondary_action, see_other};
+use super::layout::{ConsolePage, PageResult, PageVisit, action, secondary_action, see_other};
 use super::search::ListQuery;
 use super::table::ConsoleTable;
 use super::text;
 use crate::operations::named::ResourceChange;
 use crate::operations::page::Page as PageQuery;
-use crate::operations::problem::Problem;
 use crate::operations::roles::Operation;
 use crate::operations::{self, Api};
 
@@ -29,27 +28,23 @@ const KINDS: &[(&str, &str)] = &[
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<PageQuery>, Problem>,
-) -> Response {
-    let listed = async {
-        let listing = listing?;
-        let all = PageQuery::default;
-        let schedules = operations::schedules::list(&api, visit.authorized()?, all()).await?;
-        let hooks = operations::webhooks::list(&api, visit.authorized()?, all()).await?;
-        Ok(ConsolePage {
-            title: "Schedules and webhooks".to_owned(),
-            actions: html! {
-                @if visit.may(operations::webhooks::create) { (secondary_action("/new/webhook", "Create a webhook")) }
-                @if visit.may(operations::schedules::create) { (action("/new/schedule", "Create a schedule")) }
-            },
-            main: html! {
-                (schedule_table(&visit, schedules.items, &listing))
-                (webhook_table(&visit, hooks.items, &listing))
-            },
-            ..ConsolePage::default()
-        })
-    };
-    visit.result(listed.await)
+    listing: ListQuery<PageQuery>,
+) -> PageResult {
+    let all = PageQuery::default;
+    let schedules = operations::schedules::list(&api, visit.authorized()?, all()).await?;
+    let hooks = operations::webhooks::list(&api, visit.authorized()?, all()).await?;
+    Ok(visit.page(&ConsolePage {
+        title: "Schedules and webhooks".to_owned(),
+        actions: html! {
+            @if visit.may(operations::webhooks::create) { (secondary_action("/new/webhook", "Create a webhook")) }
+            @if visit.may(operations::schedules::create) { (action("/new/schedule", "Create a schedule")) }
+        },
+        main: html! {
+            (schedule_table(&visit, schedules.items, &listing))
+            (webhook_table(&visit, hooks.items, &listing))
+        },
+        ..ConsolePage::default()
+    }))
 }
 
 fn schedule_table(
@@ -224,22 +219,18 @@ pub(super) async fn remove_schedule(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-) -> Response {
-    let removed = async {
-        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
-        operations::schedules::remove(&api, visit.authorized()?, change).await
-    };
-    visit.redirect(removed.await, "/schedules")
+) -> PageResult {
+    let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+    operations::schedules::remove(&api, visit.authorized()?, change).await?;
+    Ok(see_other("/schedules"))
 }
 
 pub(super) async fn remove_hook(
     State(api): State<Api>,
     visit: PageVisit,
     Path(name): Path<String>,
-) -> Response {
-    let removed = async {
-        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
-        operations::webhooks::remove(&api, visit.authorized()?, change).await
-    };
-    visit.redirect(removed.await, "/schedules")
+) -> PageResult {
+    let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+    operations::webhooks::remove(&api, visit.authorized()?, change).await?;
+    Ok(see_other("/schedules"))
 }

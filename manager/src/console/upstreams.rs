@@ -1,17 +1,15 @@
 //! Registries: whether they answer, their rate limits, and what nodes read from them.
 
 use axum::extract::State;
-use axum::response::Response;
 use darner_proto::pattern::RegistryPattern;
 use maud::{Markup, html};
 
-use super::layout::{BadgeTone, ConsolePage, PageVisit, badge, secondary_action};
+use super::layout::{BadgeTone, ConsolePage, PageResult, PageVisit, badge, secondary_action};
 use super::picture::chart::{ChartSteps, chart, spans};
 use super::search::ListQuery;
 use super::table::ConsoleTable;
 use super::{overview as first_page, text};
 use crate::operations::overview::{PastSpan, UpstreamInfo};
-use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 use crate::pulls::traffic_rows::FILE_HOSTS;
 
@@ -26,8 +24,8 @@ pub(super) struct RegistriesQuery {
 pub(super) async fn show(
     State(api): State<Api>,
     visit: PageVisit,
-    listing: Result<ListQuery<RegistriesQuery>, Problem>,
-) -> Response {
+    listing: ListQuery<RegistriesQuery>,
+) -> PageResult {
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let list = operations::overview::upstreams(&api, visit.authorized()?).await?;

@@ -13,7 +13,7 @@ use crate::users::password::PasswordError;
 const RETRY_AFTER: &str = "5";
 
 /// An error response. Its type is `about:blank`, so the status says what it is.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Problem {
     status: StatusCode,
     detail: String,
@@ -133,10 +133,12 @@ impl IntoResponse for Problem {
             let scheme = HeaderValue::from_static("Bearer realm=\"darner\"");
             headers.insert(header::WWW_AUTHENTICATE, scheme);
         }
-        let retry = self.retry_after.map(HeaderValue::try_from);
+        let retry = self.retry_after.as_ref().map(HeaderValue::try_from);
         if let Some(Ok(retry)) = retry {
             headers.insert(header::RETRY_AFTER, retry);
         }
+        // The console shows it as a page.
+        response.extensions_mut().insert(self);
         response
     }
 }
