@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use darner_e2e::commands::operator::{run_darner, run_json, set_up};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
@@ -18,6 +18,7 @@ use darner_proto::outage::report::{
     StandingKind, TagStanding,
 };
 use darner_service::directory::holdings::HoldingsSnapshot;
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::fleet::Fleet;
@@ -27,6 +28,8 @@ const TAGS_PER_REPOSITORY: usize = 20;
 const BLOBS: usize = 6;
 /// The kernel counts CPU time in hundredths of a second.
 const REPEATS: u32 = 10;
+/// Long enough for a keep-alive of each node.
+const IDLE_TIME: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn measure(
@@ -72,25 +75,48 @@ pub(crate) async fn measure(
         ("the forecast for all images", &["images", "--outage"]),
         ("the list of images", &["images"]),
     ] {
-        let (began, before) = (Instant::now(), processor_seconds(manager)?);
-        for _ in 0..REPEATS {
+        let command = async || {
             let output = tokio::task::block_in_place(|| run_darner(scene, arguments, ""))?;
-            ensure!(
-                String::from_utf8_lossy(&output.stdout).contains("registry.test/team/app-"),
-                "{:?}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-        }
-        let (took, cpu) = (
-            began.elapsed().as_secs_f64(),
-            processor_seconds(manager)? - before,
-        );
-        print_figure(&format!("{what}, seconds"), took / f64::from(REPEATS));
-        print_figure(
-            "and the manager's CPU seconds, with keep-alives",
-            cpu / f64::from(REPEATS),
-        );
+            Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+        };
+        measure_query(manager, what, command).await?;
     }
+    let login: Value = serde_json::from_slice(&std::fs::read(scene.path("login.json"))?)?;
+    let token = login["token"].as_str().context("no token")?;
+    let client = reqwest::Client::builder().no_proxy().build()?;
+    let url = manager.url("api")? + "/images";
+    let page = async || {
+        Ok(client
+            .get(&url)
+            .bearer_auth(token)
+            .send()
+            .await?
+            .text()
+            .await?)
+    };
+    measure_query(manager, "the console's page of images", page).await
+}
+
+/// Prints the cost of a query, less that of the keep-alives in the same time.
+async fn measure_query(
+    manager: &Darner,
+    what: &str,
+    query: impl AsyncFn() -> Result<String>,
+) -> Result<()> {
+    let (began, before) = (Instant::now(), processor_seconds(manager)?);
+    for _ in 0..REPEATS {
+        let answer = query().await?;
+        ensure!(answer.contains("registry.test/team/app-"), "{answer}");
+    }
+    let (took, after) = (began.elapsed(), processor_seconds(manager)?);
+    sleep(IDLE_TIME).await;
+    let idle = (processor_seconds(manager)? - after) * took.div_duration_f64(IDLE_TIME);
+    let repeats = f64::from(REPEATS);
+    print_figure(&format!("{what}, seconds"), took.as_secs_f64() / repeats);
+    print_figure(
+        "and cost the manager, CPU seconds",
+        (after - before - idle) / repeats,
+    );
     Ok(())
 }
 
