@@ -206,3 +206,32 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         Ok(())
     });
 }
+
+#[test]
+fn a_pin_brings_a_removed_image_back_to_every_node() {
+    scene::run("images_pinned", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        operator::set_up(scene, &cluster.manager)?;
+        let image = &upstream.images.small;
+        let is_done = async || {
+            let pin = run_json(scene, &["pin", "show", "base"]).ok()?;
+            (pin["done"] == 3 && pin["total"] == 3).then_some(())
+        };
+        let name = image.reference(NAME).to_string();
+        run_json(scene, &["pin", "create", "base", &name, "--to", "nodes"])?;
+        wait::until("the pin to be done", is_done).await?;
+        let found = until_listed(scene, image, 3, 3).await?;
+        let digest = found["digest"].as_str().context("no digest")?;
+        let removed = run_json(scene, &["images", "rm", digest, "--wait"])?;
+        ensure!(removed["done"] == 3, "{removed}");
+
+        wait::until("the pin to be done again", is_done).await?;
+        let all = image.manifests.len() + image.blobs.len();
+        for node in cluster.mirrors.iter().chain(&cluster.seeds) {
+            let held = held(scene, node, image);
+            ensure!(held == all, "{} holds {held} of {all}", node.name());
+        }
+        Ok(())
+    });
+}

@@ -268,3 +268,22 @@ async fn a_schedule_warns_of_an_unknown_label() {
         assert_eq!(schedules.get(&name).await.unwrap().unwrap().trouble, None);
     }
 }
+
+#[tokio::test]
+async fn a_schedule_shows_why_its_last_job_has_failed() {
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
+    let jobs = Jobs::new(database.clone(), members());
+    let (schedules, name) = (Schedules::new(database, jobs.clone()), "a".parse().unwrap());
+    let settings = schedule_settings("* * * * *");
+    schedules.create(change(&name), &settings).await.unwrap();
+    let read = async || schedules.get(&name).await.unwrap().unwrap();
+    schedules.fire(read().await.next_ms).await.unwrap();
+    assert_eq!(read().await.trouble, None);
+    let seed = key(Role::Seed, "seed");
+    let given = orders(&jobs, &seed).await;
+    jobs.keep_alive(&seed, vec![failed(&given[0].id, true)])
+        .await;
+    let trouble = read().await.trouble.unwrap();
+    assert!(trouble.contains("it rains"), "{trouble}");
+}
