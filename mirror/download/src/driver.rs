@@ -354,7 +354,11 @@ impl DownloadDriver {
 
     /// Called when a client has joined, which may have a login.
     async fn update_later_requests(&mut self) {
-        let found = read::later_requests(&self.context, self.state.origins().first()).await;
+        let origin = self.state.origins().first();
+        let found = read::later_requests(&self.context, origin).await;
+        if let Some(delay) = read::sample_delay(&self.context, origin).await {
+            self.state.set_sample_delay(delay);
+        }
         self.later_requests = self.later_requests.max(found);
         self.state.set_later_requests(self.later_requests);
     }

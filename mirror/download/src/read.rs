@@ -39,9 +39,9 @@ use crate::intake::{CountedAs, MeasuredRead};
 use crate::source::{ReadRoute, SourceOpening, SourceRead};
 use crate::waits::Bottleneck;
 use crate::write_queue::{PieceWriteError, PieceWriteQueue};
-pub(crate) use open::later_requests;
 pub use open::open_blob;
 use open::{RequestRole, open_origin};
+pub(crate) use open::{later_requests, sample_delay};
 use piece::ArrivingPiece;
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.

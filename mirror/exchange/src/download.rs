@@ -315,6 +315,11 @@ impl DownloadState {
         self.upstream.later_requests = later;
     }
 
+    /// Sets how long the registry took to send a range from the end of the blob.
+    pub fn set_sample_delay(&mut self, delay: Duration) {
+        self.upstream.sample_delay = delay;
+    }
+
     /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
     pub fn start(&mut self, now: Duration, clean: bool) -> Vec<DownloadAction> {
         self.core.now = now;
@@ -636,9 +641,12 @@ impl DownloadState {
         let is_starved = self.need().is_awaited()
             && !self.exchange.has_requests()
             && self.core.restoring.is_empty();
+        // The scheduler does not challenge a reader that reports bytes and no wait.
+        let avoids_trial =
+            self.reporter.has_bytes() && self.upstream.is_costly_to_challenge(self.core.now);
         let status = ReportedStatus {
             ranged: self.upstream.ranged(),
-            wait: self.reader_wait(),
+            wait: self.reader_wait().filter(|_| !avoids_trial),
             is_complaint: is_starved && self.wait.complains(self.core.now),
             stuck_at: self.stuck_at(),
         };

@@ -48,6 +48,8 @@ pub struct BlobDelivery {
     pub bytes_per_second: Option<u64>,
     /// Answers each sender's first `GET` of a layer with 429.
     pub throttles_once: bool,
+    /// Reads up to the offset of a range at this rate before it responds, as Nexus does on S3. Those bytes count as sent.
+    pub skips_per_second: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -253,7 +255,7 @@ impl SharedRegistry {
         entry.status = (!response.disconnects).then_some(response.status);
         self.log.lock().push(entry);
         if received.is_blob() {
-            response.after = self.delivery.lock().latency;
+            response.after += self.delivery.lock().latency;
         }
         response
     }
@@ -399,6 +401,14 @@ impl SharedRegistry {
         let mut response = MockResponse::typed(200, BLOB, bytes);
         if !delivery.ignores_range {
             response = response.ranged(received).with("accept-ranges", "bytes");
+        }
+        let range = received.header("range").strip_prefix("bytes=");
+        let offset = range.and_then(|range| range.split('-').next()?.parse::<u64>().ok());
+        if let (Some(rate), Some(offset), 206) =
+            (delivery.skips_per_second, offset, response.status)
+        {
+            self.blob_bytes.fetch_add(offset, Ordering::Relaxed);
+            response.after = Duration::from_millis(offset * 1000 / rate);
         }
         let link = MockLink::default();
         link.throttle(delivery.bytes_per_second);

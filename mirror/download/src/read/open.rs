@@ -1,6 +1,7 @@
 //! Opens a range upstream, with the credential that the content needs.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use darner_mirror_exchange::download::LaterRequests;
 use darner_mirror_resolve::access::credentials::CredentialCache;
@@ -52,6 +53,18 @@ pub(crate) async fn later_requests(
     } else {
         LaterRequests::Doubtful
     }
+}
+
+/// How long the registry took to send this node the sample from the end of a private blob.
+pub(crate) async fn sample_delay(
+    context: &DownloadContext,
+    origin: Option<&ContentOrigin>,
+) -> Option<Duration> {
+    let (credentials, repository) = (context.credentials.as_ref()?, origin?.repository()?);
+    let checked = credentials
+        .checked(repository, &context.shared.digest)
+        .await?;
+    (checked.offset > 0).then_some(checked.delay)
 }
 
 /// What a request is to its download.

@@ -56,7 +56,7 @@ const REQUEST_WIDTH: u32 = 16;
 /// Requests to one parent at once: one being sent and one waiting keep its uplink busy.
 const PER_PARENT: u32 = 2;
 /// Requests that a download shares among few and fast parents. One request keeps about one core busy at each end. A parent
-/// of any version serves four of one child, and queues two.
+/// serves four of one child, and queues two.
 const FAST_REQUESTS: u32 = 6;
 /// A parent gets one of those for each multiple of this rate, in bytes per second, at which it has served a request.
 const FAST_RATE: u64 = 50_000_000;

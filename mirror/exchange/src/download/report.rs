@@ -15,7 +15,7 @@ use super::{DownloadCore, SessionInput};
 pub(super) struct ReportedStatus {
     /// Whether upstream honours ranges, if that is known.
     pub(super) ranged: Option<bool>,
-    /// What the node waits for; `None` without a lease.
+    /// What the node waits for; `None` without a lease, or to avoid a trial.
     pub(super) wait: Option<WaitCause>,
     pub(super) is_complaint: bool,
     pub(super) stuck_at: Option<u32>,
@@ -56,6 +56,10 @@ impl ProgressReporter {
 
     pub(super) fn read(&mut self, bytes: u64) {
         self.upstream_bytes += bytes;
+    }
+
+    pub(super) fn has_bytes(&self) -> bool {
+        self.upstream_bytes > 0
     }
 
     pub(super) fn finished_trial(&mut self) {

@@ -108,6 +108,8 @@ pub(super) struct UpstreamReader {
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     bandwidth_delay_bytes: u64,
     pub(super) later_requests: LaterRequests,
+    /// Zero for a public blob, which has no sample.
+    pub(super) sample_delay: Duration,
     /// Whether the node's own disk or bandwidth limit sets the pace.
     pub(super) is_held_up: bool,
     /// A second connection would then gain only a larger share of the CPUs, and only by chance.
@@ -186,6 +188,7 @@ impl UpstreamReader {
             pace: None,
             bandwidth_delay_bytes: 0,
             later_requests: LaterRequests::Accepted,
+            sample_delay: Duration::ZERO,
             is_held_up: false,
             lacks_cpu: false,
             lead: UnreplicatedPieces::new(core.geometry.pieces()),

@@ -20,6 +20,7 @@ use darner_proto::peer::FailureCause;
 use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
 use http::{HeaderValue, Method, StatusCode, header};
+use tokio::time::Instant;
 
 use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent, OwnAnswer};
 use super::credentials::CheckedBytes;
@@ -85,6 +86,7 @@ impl AccessChecker {
             Some(KnownContent { link, .. }) if link.size > 0 => Some(link.size..link.size + 1),
             _ => checked_range(expected),
         };
+        let sent_at = Instant::now();
         let response = self.request_blob(upstream, request, range).await;
         if let Some(held) = held.filter(|held| {
             response
@@ -106,7 +108,7 @@ impl AccessChecker {
                 None,
             )
         } else {
-            let (size, checked) = read_checked(response, expected).await?;
+            let (size, checked) = read_checked(response, expected, sent_at).await?;
             (size, Some(checked))
         };
         let evidence = match &checked {
@@ -240,6 +242,7 @@ fn checked_range(size: Option<u64>) -> Option<Range<u64>> {
 async fn read_checked(
     mut response: ForwardedResponse,
     expected: Option<u64>,
+    sent_at: Instant,
 ) -> Result<(u64, CheckedBytes), OwnAnswer> {
     let invalid = || OwnAnswer::Outage(FailureCause::InvalidResponse);
     if is_web_page(response.status(), &response.headers) {
@@ -275,6 +278,7 @@ async fn read_checked(
             bytes,
             is_ranged,
             is_from_storage: response.is_from_storage,
+            delay: sent_at.elapsed(),
         },
     ))
 }

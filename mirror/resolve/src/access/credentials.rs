@@ -41,6 +41,8 @@ pub struct CheckedBytes {
     pub is_ranged: bool,
     /// Whether the registry has redirected the request to another host.
     pub is_from_storage: bool,
+    /// From the request until these bytes had arrived.
+    pub delay: Duration,
 }
 
 impl CheckedBytes {

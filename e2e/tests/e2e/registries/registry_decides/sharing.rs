@@ -112,6 +112,24 @@ fn a_layer_is_read_once_from_a_registry_that_ignores_ranges() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
+fn a_registry_that_reads_up_to_each_offset_reads_the_samples_and_one_copy() {
+    scene::run("decides_skipping", async |scene| {
+        let image = image(1, 24 << 10);
+        let registry =
+            registry(|state| state.push_private(PRIVATE, TAG, &image, &["alice"])).await?;
+        // The layer takes long enough for a probe, and for a trial of the second node.
+        registry.deliver(BlobDelivery {
+            bytes_per_second: Some(RATE / 2),
+            skips_per_second: Some(2 * RATE),
+            ..BlobDelivery::default()
+        });
+        let nodes = ComparedNodes::start(scene, NodesShape::WithoutSeed(2), &[&registry]).await?;
+        check_rollout(nodes.mirrors(), &registry, PRIVATE, &image, 2.0 + ONCE).await
+    });
+}
+
+#[test]
 fn a_layer_is_read_once_from_a_proxy_project_that_states_no_length() {
     let delivery = BlobDelivery {
         ignores_range: true,

@@ -108,6 +108,28 @@ fn a_server_that_reads_up_to_each_offset_reads_little_twice() {
 }
 
 #[test]
+fn a_private_layer_has_one_request_after_a_late_sample() {
+    for (factor, size) in [(1, 17 * MB), (4, 17 * MB), (20, 100 * MB), (100, 200 * MB)] {
+        let registry = ModelStorage {
+            sample_ms: size * 1000 / (factor * LIMITED.connection),
+            ..served_by(ModelServer::Skipping(factor))
+        };
+        let read = read(registry, &[size]);
+        assert_eq!((read.requests, read.bytes), (1, size), "{factor}");
+    }
+}
+
+#[test]
+fn a_sample_that_is_as_slow_as_any_response_does_not_prevent_ranges() {
+    let registry = ModelStorage {
+        latency_ms: 700,
+        sample_ms: 700,
+        ..REGISTRY
+    };
+    assert!(read(registry, &[200 * MB]).most_open > 2);
+}
+
+#[test]
 fn a_registry_that_ignores_the_probes_range_sends_one_copy() {
     let read = read(served_by(ModelServer::WithoutRanges), &[48 * MB]);
     assert_eq!((read.requests, read.bytes), (2, 48 * MB));

@@ -38,6 +38,8 @@ pub(super) struct ModelStorage {
     /// The request with this number gets a twentieth of the rate.
     pub(super) slow_request: usize,
     pub(super) later_requests: LaterRequests,
+    /// How long the sample of a private blob has taken.
+    pub(super) sample_ms: u64,
     /// From the first of these times until the second, new requests are refused.
     pub(super) drains_ms: (u64, u64),
 }
@@ -50,6 +52,7 @@ pub(super) const LIMITED: ModelStorage = ModelStorage {
     max_open: usize::MAX,
     slow_request: usize::MAX,
     later_requests: LaterRequests::Accepted,
+    sample_ms: 0,
     drains_ms: (0, 0),
 };
 pub(super) const THIN_LINK: ModelStorage = ModelStorage {
@@ -140,6 +143,7 @@ impl ModelNode {
                 Vec::new(),
             );
             download.set_later_requests(self.storage.later_requests);
+            download.set_sample_delay(Duration::from_millis(self.storage.sample_ms));
             self.downloads.push(download);
             if self.has_clients {
                 let (reader, piece) = (1, Some(0));

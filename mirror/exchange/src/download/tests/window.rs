@@ -210,7 +210,7 @@ fn untrusted_hashes_send_a_member_to_its_store_or_else_to_a_seed_and_then_upstre
     assert_eq!(reads(&full.apply(at(4100), DownloadEvent::Tick)).len(), 1);
 }
 
-/// A scheduler of version 0.3.0 counts dropped pieces as held, and grants no lease for them.
+/// The scheduler may grant no lease for the dropped pieces.
 #[test]
 fn a_member_that_is_left_behind_reports_that_and_later_reads_without_a_lease() {
     let mut download = member(false);

@@ -6,7 +6,8 @@
 //!
 //! If that would take long, and the node does not lack CPU time, one range just ahead of it is the *probe*. More ranges follow while they are answered promptly and
 //! gain speed. The plain read pauses where they begin, and stays open. If they fail, it reads on through the pieces that they
-//! have delivered.
+//! have delivered. The sample of a private blob is a range too, so a late one is followed by no probe, and by no other
+//! node's trial.
 //!
 //! A gateway may leave the download only two connections. One range beside a paused read would gain nothing, so the rest of the
 //! blob is *split*: the plain read takes the first half, and the ranges take the second.
@@ -53,6 +54,8 @@ const RATE_SAMPLE: Duration = Duration::from_millis(150);
 /// measured: until the product of both times has this many square seconds, or for [`LONG_RATE_SAMPLE`].
 const SAMPLE_TIMES_REST: f64 = 20.0;
 const LONG_RATE_SAMPLE: Duration = Duration::from_secs(2);
+/// In bytes per second. A slower reader is challenged whatever that costs the registry.
+const MIN_UNCHALLENGED_RATE: f64 = (256 << 10) as f64;
 /// A plain read cannot skip the pieces that ranges have delivered. For a split it reads one again for this many missing ones, at most.
 const MISSING_PER_REPEATED: u32 = 8;
 
@@ -72,7 +75,7 @@ enum RangeVerdict {
         last: Duration,
     },
     Prompt,
-    /// A probe was late, or several were slow, or a cache is storing the plain read.
+    /// A probe or the sample was late, or several were slow, or a cache is storing the plain read.
     Harmful,
 }
 
@@ -136,6 +139,14 @@ impl UpstreamReader {
 
     pub(in super::super) fn may_try_ranges(&self, core: &DownloadCore) -> bool {
         is_divisible(core) && self.lone_read(core.now).is_some()
+    }
+
+    /// Whether the registry would read the blob once more for a challenger's range, and this reader is too fast to justify that.
+    pub(in super::super) fn is_costly_to_challenge(&self, now: Duration) -> bool {
+        let rate = self.lone_read(now).and_then(|(_, rate)| rate);
+        self.plain()
+            .is_some_and(|it| is_late(self.sample_delay, it.latency))
+            && rate.is_some_and(|rate| rate >= MIN_UNCHALLENGED_RATE)
     }
 
     pub(super) fn awaits_probe(&self) -> bool {
@@ -252,6 +263,10 @@ impl UpstreamReader {
     }
 }
 
+fn is_late(delay: Duration, plain_latency: Duration) -> bool {
+    delay >= LATE + 2 * plain_latency
+}
+
 /// A read does not report the pieces that the node holds already, so its bytes count too.
 fn arriving_piece(core: &DownloadCore, read: &RunningRangeRead) -> u32 {
     let by_bytes = read.pieces.start + (read.received / core.geometry.piece_length()) as u32;
@@ -300,14 +315,15 @@ impl UpstreamReader {
         if direct.plain.is_some() || !is_long {
             return;
         }
-        if server == BlobServer::FillingCache {
+        let latency = core.now.saturating_sub(read.stage.requested_at());
+        if server == BlobServer::FillingCache || is_late(self.sample_delay, latency) {
             direct.ranges = RangeVerdict::Harmful;
         }
         direct.plain = Some(PlainRead {
             number,
             response: read.pieces.clone(),
             answered_at: core.now,
-            latency: core.now.saturating_sub(read.stage.requested_at()),
+            latency,
             phase: PlainPhase::Alone(core.now, read.received),
             most_accepted: 1,
             paused: None,
@@ -428,7 +444,8 @@ impl UpstreamReader {
         };
         let ranges = self.reads.iter().filter(|(it, _)| **it != plain.number);
         let late = ranges.clone().filter(|(_, read)| {
-            read.received == 0 && core.now >= read.stage.requested_at() + LATE + 2 * plain.latency
+            let waited = core.now.saturating_sub(read.stage.requested_at());
+            read.received == 0 && is_late(waited, plain.latency)
         });
         if 4 * late.count() <= ranges.count() {
             return;
