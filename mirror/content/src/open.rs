@@ -116,6 +116,8 @@ struct SpanReader {
     content: Descriptor,
     client: ClientKind,
     from: SpanSource,
+    /// The first span of stored content, which is checked before the headers are sent.
+    first: Option<FileSpan>,
 }
 
 enum SpanSource {
@@ -309,6 +311,7 @@ impl ContentService {
                 service: self.clone(),
                 content: content.clone(),
                 client,
+                first: None,
             };
             ranges.retain(|range| !range.is_empty());
             if let SpanSource::Arriving(download) = &mut reader.from {
@@ -376,10 +379,11 @@ impl SpanReader {
         range: Range<u64>,
         headers_at: Instant,
     ) -> Result<ServedFrom, OpenError> {
-        if let SpanSource::Stored(stored) = &mut self.from
-            && stored.span(range.clone()).await.is_err()
-        {
-            self.replace_corrupt().await?;
+        if let SpanSource::Stored(stored) = &mut self.from {
+            self.first = stored.span(range.clone()).await.ok();
+            if self.first.is_none() {
+                self.replace_corrupt().await?;
+            }
         }
         let SpanSource::Arriving(download) = &mut self.from else {
             return Ok(ServedFrom::Store);
@@ -412,6 +416,9 @@ impl SpanReader {
     }
 
     async fn span(&mut self, range: Range<u64>) -> io::Result<FileSpan> {
+        if let Some(first) = self.first.take() {
+            return Ok(first);
+        }
         if let SpanSource::Stored(stored) = &mut self.from {
             match stored.span(range.clone()).await {
                 Ok(span) => return Ok(span),

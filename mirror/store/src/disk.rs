@@ -1,14 +1,14 @@
-//! The file operations that the store needs, with the right flags and modes. All of them block.
+//! The file operations that the store needs, with the right flags and modes. All but [`read_cached`] block.
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use darner_proto::digest::Digest;
 use rustix::fs::{FallocateFlags, Mode, OFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 
 /// The unit for reading and hashing: large enough for few system calls, small enough for the
 /// processor's cache.
@@ -115,6 +115,13 @@ pub(super) fn read(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length];
     file.read_exact_at(&mut bytes, range.start)?;
     Ok(bytes)
+}
+
+/// Fills `buffer` from the page cache. Returns `false` if the cache lacks a byte, or the file system cannot tell.
+pub(super) fn read_cached(file: &File, buffer: &mut [u8], at: u64) -> bool {
+    let length = buffer.len();
+    let buffers = &mut [IoSliceMut::new(buffer)];
+    rustix::io::preadv2(file, buffers, at, ReadWriteFlags::NOWAIT) == Ok(length)
 }
 
 /// Passes the bytes of `range` to `take` in parts, through `buffer`. Returns `false` if `stop`

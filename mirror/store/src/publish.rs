@@ -1,6 +1,7 @@
 //! The last steps of storing content. All of them block.
 //!
-//! For content of up to 16 MiB the index is written later. After a crash such content is hashed again.
+//! For content of up to 16 MiB the index is written later. After a crash such content is hashed again, or downloaded
+//! again if it is a file without a digest.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -92,8 +93,7 @@ impl StoreInner {
     /// restart.
     fn update_index(&self, digest: &Digest, record: BlobRecord) {
         let changes = vec![blob_change(digest, record)];
-        // Files without a digest cannot be verified by hashing.
-        let indexed = if record.size <= SMALL && digest.is_of_content() {
+        let indexed = if record.size <= SMALL {
             self.index.submit(changes)
         } else {
             self.index.commit(changes)

@@ -4,17 +4,16 @@
 //! written again. A span keeps the file open, even if the store removes it.
 
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use bytes::Bytes;
 use futures_util::Stream;
 use rustix::fs::Advice;
-use rustix::io::ReadWriteFlags;
 
 use super::content::StoredContent;
-use super::disk::CHUNK;
+use super::disk::{self, CHUNK};
 use super::partial::PartialContent;
 use super::{StoreError, blocking};
 
@@ -25,6 +24,8 @@ pub const MAX_SPAN: u64 = CHUNK;
 const READ_AHEAD: u64 = 4 << 20;
 /// The distance between the reads that load a cold span: what the kernel reads ahead by itself.
 const TOUCH: u64 = 128 << 10;
+/// The smallest unit of the page cache.
+const PAGE: u64 = 4 << 10;
 
 #[derive(Debug, Clone)]
 pub struct FileSpan {
@@ -125,12 +126,8 @@ impl FileSpan {
     /// once.
     fn is_resident(&self) -> bool {
         let last = self.range.end.saturating_sub(1);
-        [self.range.start, last].into_iter().all(|at| {
-            let mut byte = [0];
-            let buffers = &mut [IoSliceMut::new(&mut byte)];
-            // File systems that do not support the check count as cold.
-            rustix::io::preadv2(self.file(), buffers, at, ReadWriteFlags::NOWAIT).is_ok()
-        })
+        let is_cached = |at| disk::read_cached(self.file(), &mut [0], at);
+        is_cached(self.range.start) && (last / PAGE == self.range.start / PAGE || is_cached(last))
     }
 
     fn warm_now(&self) -> Result<(), StoreError> {

@@ -216,7 +216,7 @@ fn a_tag_of_an_earlier_version_opens_and_its_renewal_lasts_until_the_tag_moves()
         digest: blob(number),
         checked_ms: 1,
     };
-    // As 0.4.0 writes it.
+    // A stored record may end after its protection.
     let old = with_protection(record(1).encode(), true);
     let mut changes = vec![IndexChange::set(
         IndexTable::Tags,
