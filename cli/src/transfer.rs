@@ -162,6 +162,10 @@ impl Received {
         }
     }
 
+    pub(crate) fn version(&self) -> &ContentVersion {
+        &self.version
+    }
+
     pub(crate) fn set_version(&mut self, version: ContentVersion) {
         self.version = version;
     }

@@ -11,7 +11,7 @@ use indicatif::BinaryBytes;
 use tokio::time::Instant;
 
 use super::client::{GetClient, GetConditions, GetResponse, GetRoute};
-use super::partial::PartialGetFile;
+use super::partial::{PartialGetFile, sync_directory};
 use super::{GetError, GetTarget};
 use crate::transfer::progress::Progress;
 use crate::transfer::{
@@ -30,7 +30,8 @@ pub(super) struct GetRequest<'a> {
     /// The file's name in the progress display.
     pub(super) name: &'a str,
     pub(super) expected: ExpectedContent,
-    /// Whether the file is one of a tree. It then gets the server's date, and is skipped while the dates match.
+    /// Whether the file is one of a tree. It then gets the server's date, and is skipped while the dates match. The
+    /// caller syncs its directory.
     pub(super) is_in_tree: bool,
     pub(super) pages: AcceptedPages,
 }
@@ -79,7 +80,14 @@ pub(super) async fn download(
     };
     let on_event = |event: transfer::TransferEvent<'_>| progress.on_event(name, event);
     let error = match transfer::complete(&mut source, &mut partial, expected, on_event).await {
-        Ok(_) => return partial.finish(source.modified).await,
+        Ok(_) => {
+            let directory = partial.directory().filter(|_| !wanted.is_in_tree);
+            let digest = partial.finish(source.modified).await?;
+            if let Some(directory) = directory {
+                sync_directory(directory).await;
+            }
+            return Ok(digest);
+        }
         Err(GetError::Unchanged) => return partial.leave().await,
         Err(GetError::DigestMismatch { expected, found }) if !partial.can_rewind() => {
             GetError::StreamDigestMismatch { expected, found }

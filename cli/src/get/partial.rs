@@ -1,7 +1,7 @@
 //! A partial download, kept in a hidden file beside the output until it is complete.
 //!
 //! `.<name>.darner-part` holds the bytes. `.<name>.darner-from` holds the digest of the URL (so that no signed URL is
-//! left on disk) and the version of the bytes. Symbolic links are followed and kept.
+//! left on disk) and the version of the bytes. A file that arrives in one chunk needs none. Symbolic links are followed and kept.
 //!
 //! Devices and pipes are written directly. If their download starts again, the bytes that they have are only compared.
 //!
@@ -10,7 +10,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata, Permissions, TryLockError};
-use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+use std::io::ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem};
 use std::io::{self, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
@@ -30,6 +30,8 @@ use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, b
 const MAX_NAME: usize = 255;
 /// As many as the kernel follows.
 const MAX_LINKS: usize = 40;
+/// Writing this many bytes to a file takes about as long as handing them to another thread.
+const MAX_INLINE_WRITE: usize = 32 << 10;
 /// The output name for standard output.
 const STDOUT: &str = "-";
 /// Other names for standard output.
@@ -58,6 +60,8 @@ struct PartialFilePaths {
     path: PathBuf,
     /// The metadata file.
     from: PathBuf,
+    /// Whether the metadata file may exist.
+    is_described: bool,
     /// Set if a later run can resume from the files, or if they belong to another run.
     keep: bool,
 }
@@ -84,7 +88,18 @@ impl PartialFilePaths {
         Self {
             path: hidden(".darner-part"),
             from: hidden(".darner-from"),
+            is_described: true,
             keep: true,
+        }
+    }
+
+    fn remove_description(&mut self) -> io::Result<()> {
+        if !std::mem::take(&mut self.is_described) {
+            return Ok(());
+        }
+        match std::fs::remove_file(&self.from) {
+            Err(error) if error.kind() == NotFound => Ok(()),
+            removed => removed,
         }
     }
 }
@@ -112,7 +127,7 @@ fn output_kind(output: &Path) -> io::Result<GetOutputKind> {
     let mut path = output.to_owned();
     for _ in 0..MAX_LINKS {
         let found = match std::fs::symlink_metadata(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == NotFound => {
                 return Ok(GetOutputKind::File(path));
             }
             found => found?.file_type(),
@@ -236,14 +251,16 @@ impl PartialGetFile {
     }
 
     fn resume(&mut self, expected: ExpectedContent) -> Result<(), GetError> {
-        let Some(paths) = &self.paths else {
+        let Some(paths) = &mut self.paths else {
             return Ok(());
         };
-        let text = std::fs::read_to_string(&paths.from).unwrap_or_default();
+        let text = std::fs::read_to_string(&paths.from);
+        paths.is_described = !text.as_ref().is_err_and(|it| it.kind() == NotFound);
+        let text = text.unwrap_or_default();
         let version = text.strip_prefix(&format!("{}\n", self.request_digest));
         let version = ContentVersion::parse(version.unwrap_or_default());
         if version.resume_point(1).is_none() {
-            return reset(&self.file, paths, &self.request_digest, &expected.into());
+            return reset(&self.file, paths);
         }
         let received = Received::read(&*self.file, expected);
         self.received = received.map_err(GetError::file(&paths.path, "read"))?;
@@ -259,7 +276,7 @@ impl PartialGetFile {
     /// Keeps the partial file if a later run can resume it.
     fn update_keep(&mut self) {
         if let Some(paths) = &mut self.paths {
-            paths.keep = self.received.resume_point().is_some();
+            paths.keep = paths.is_described && self.received.resume_point().is_some();
         }
     }
 
@@ -280,7 +297,7 @@ impl PartialGetFile {
         Ok(bytes.slice(known..))
     }
 
-    /// Gives the complete file its name, and returns its digest.
+    /// Gives the complete file its name, and returns its digest. [`sync_directory`] makes the name durable.
     pub(super) async fn finish(self, modified: Option<SystemTime>) -> Result<Digest, GetError> {
         blocking(move || self.finish_now(modified)).await
     }
@@ -313,7 +330,7 @@ impl PartialGetFile {
         let Some(paths) = &mut self.paths else {
             return Ok(found);
         };
-        let PartialFilePaths { path, from, .. } = &*paths;
+        let path = &paths.path;
         if let Some(modified) = modified {
             let dated = self.file.set_modified(modified);
             dated.map_err(GetError::file(path, "given its modification time"))?;
@@ -329,13 +346,22 @@ impl PartialGetFile {
             }
         });
         named.map_err(GetError::file(&self.output, "moved into place"))?;
-        let _ = std::fs::remove_file(from);
+        let _ = paths.remove_description();
         // Another run may use the name of the partial file by now.
         paths.keep = true;
-        // Best effort: some file systems cannot sync a directory, and do not need to.
-        let _ = File::open(directory_of(&self.output)).and_then(|directory| directory.sync_all());
         Ok(found)
     }
+
+    /// The directory in which the file gets its name; `None` for a device or pipe.
+    pub(super) fn directory(&self) -> Option<PathBuf> {
+        let directory = self.paths.as_ref().map(|_| directory_of(&self.output));
+        directory.map(Path::to_owned)
+    }
+}
+
+/// Best effort: some file systems cannot sync a directory, and do not need to.
+pub(super) async fn sync_directory(directory: PathBuf) {
+    let _ = blocking(move || File::open(directory)?.sync_all()).await;
 }
 
 impl TransferSink for PartialGetFile {
@@ -350,10 +376,10 @@ impl TransferSink for PartialGetFile {
             let written = (self.received.len(), self.received.digest());
             self.written_before.get_or_insert(written);
         }
-        self.received.clear(version.clone());
+        self.received.clear(version);
         self.update_keep();
-        match &self.paths {
-            Some(paths) => reset(&self.file, paths, &self.request_digest, &version),
+        match &mut self.paths {
+            Some(paths) => reset(&self.file, paths),
             None => Ok(()),
         }
     }
@@ -361,9 +387,19 @@ impl TransferSink for PartialGetFile {
     async fn write(&mut self, bytes: &Bytes) -> Result<(), GetError> {
         let bytes = self.skip_written(bytes)?;
         self.received.add(&bytes);
+        let version = self.received.version();
+        if let Some(paths) = self.paths.as_mut().filter(|paths| !paths.is_described)
+            && version.size() != Some(self.received.len())
+        {
+            describe(paths, &self.request_digest, version)?;
+        }
         self.update_keep();
         let file = self.file.clone();
-        let written = blocking(move || (&*file).write_all(&bytes)).await;
+        let written = if self.can_rewind() && bytes.len() <= MAX_INLINE_WRITE {
+            (&*file).write_all(&bytes)
+        } else {
+            blocking(move || (&*file).write_all(&bytes)).await
+        };
         written.map_err(GetError::file(&self.output, "written to"))
     }
 
@@ -372,23 +408,23 @@ impl TransferSink for PartialGetFile {
     }
 }
 
-/// Empties a partial file for bytes of `version`. In this order, old bytes are never described as the new version.
-fn reset(
-    mut file: &File,
-    paths: &PartialFilePaths,
-    request_digest: &Digest,
-    version: &ContentVersion,
-) -> Result<(), GetError> {
-    let emptied = file.set_len(0).and_then(|()| file.rewind());
-    emptied.map_err(GetError::file(&paths.path, "emptied"))?;
-    describe(paths, request_digest, version)
+/// Empties a partial file, and removes its metadata. So no bytes are ever described as another version.
+fn reset(mut file: &File, paths: &mut PartialFilePaths) -> Result<(), GetError> {
+    // ext4 writes out a truncated file when it is closed, so an empty one is left alone.
+    if !file.metadata().is_ok_and(|found| found.len() == 0) {
+        let emptied = file.set_len(0).and_then(|()| file.rewind());
+        emptied.map_err(GetError::file(&paths.path, "emptied"))?;
+    }
+    let removed = paths.remove_description();
+    removed.map_err(GetError::file(&paths.from, "removed"))
 }
 
 fn describe(
-    paths: &PartialFilePaths,
+    paths: &mut PartialFilePaths,
     request_digest: &Digest,
     version: &ContentVersion,
 ) -> Result<(), GetError> {
+    paths.is_described = true;
     let written = std::fs::write(&paths.from, format!("{request_digest}\n{version}"));
     written.map_err(GetError::file(&paths.from, "written"))
 }

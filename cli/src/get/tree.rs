@@ -15,7 +15,7 @@ use super::client::{GetClient, GetResponse};
 use super::file::{self, AcceptedPages, GetRequest};
 use super::listing::{ListingEntry, entries};
 use super::objects::SCHEMES;
-use super::partial::digest_of;
+use super::partial::{digest_of, sync_directory};
 use super::{GetArgs, GetError, GetTarget};
 use crate::created::CreatedPaths;
 use crate::limits::MAX_PAGE;
@@ -279,12 +279,18 @@ impl<'a> Tree<'a> {
         // Directories without a file in the end are not kept.
         let created = Arc::new(CreatedPaths::default());
         // Directories come first, so that a file with the name of one fails, and not all files below it.
-        let mut ready = Vec::new();
+        let (mut ready, mut directories) = (Vec::new(), BTreeSet::new());
         for found in files {
-            match make_parent(&output.join(&found.path), &created).await {
-                Ok(()) => ready.push(found),
-                Err(error) => self.record_failure(&found.path, error),
+            let mut directory = output.join(&found.path);
+            directory.pop();
+            if !directories.contains(&directory)
+                && let Err(error) = make_directory(directory.clone(), &created).await
+            {
+                self.record_failure(&found.path, error);
+                continue;
             }
+            directories.insert(directory);
+            ready.push(found);
         }
         let progress = Progress::new();
         let size = ready.iter().map(|found| found.expected.size);
@@ -318,6 +324,9 @@ impl<'a> Tree<'a> {
                 Err(error) => progress.above_bars(|| self.record_failure(&found.path, error)),
             }
         }
+        for directory in directories {
+            sync_directory(directory).await;
+        }
         if let Some(line) = progress.finish_total() {
             progress.say(format_args!("{line}"));
         }
@@ -325,8 +334,7 @@ impl<'a> Tree<'a> {
     }
 }
 
-async fn make_parent(output: &Path, created: &Arc<CreatedPaths>) -> Result<(), GetError> {
-    let directory = output.parent().map(Path::to_owned).unwrap_or_default();
+async fn make_directory(directory: PathBuf, created: &Arc<CreatedPaths>) -> Result<(), GetError> {
     let created = created.clone();
     blocking(move || {
         let created = created.directory(&directory);

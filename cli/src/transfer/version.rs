@@ -96,7 +96,7 @@ impl ContentVersion {
         Self { identity, size }
     }
 
-    pub(super) fn size(&self) -> Option<u64> {
+    pub(crate) fn size(&self) -> Option<u64> {
         self.size
     }
 
