@@ -245,8 +245,7 @@ impl PullClient {
                 if response.status() != StatusCode::UNAUTHORIZED {
                     break;
                 }
-                let scope = format!("repository:{}:pull", self.name());
-                let Some(token) = mirror.token(response.headers(), &scope).await? else {
+                let Some(token) = mirror.token(response.headers(), &self.name()).await? else {
                     break;
                 };
                 *self.token.lock() = Some(token);

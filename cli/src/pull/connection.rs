@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_mirror::frontends::diagnosis::{DESCRIPTION_PATH, MirrorDescription};
+use darner_mirror_upstream::{anonymous_token_url, issued_token};
 use darner_proto::name::RegistryName;
-use http_auth::ChallengeParser;
 use oci_distribution::errors::OciEnvelope;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{Detail, PullError};
@@ -27,12 +26,6 @@ const MAX_ERROR_BODY: usize = 16 << 10;
 const MAX_DETAIL: usize = 500;
 /// The `service` in a challenge that a mirror of darner makes itself.
 const OWN_SERVICE: &str = "darner";
-
-#[derive(Deserialize)]
-struct TokenResponse {
-    token: Option<String>,
-    access_token: Option<String>,
-}
 
 impl MirrorConnection {
     /// `ca` is the only authority to trust, in PEM; without it the system's.
@@ -57,13 +50,13 @@ impl MirrorConnection {
             url.query_pairs()
                 .any(|(name, value)| name == "service" && value == OWN_SERVICE)
         };
-        if token_url(response.headers(), "").is_some_and(is_own) {
+        if anonymous_token_url(response.headers(), None).is_some_and(is_own) {
             return Ok(());
         }
         successful(subject, response).await.map(drop)
     }
 
-    /// Whether the mirror serves a registry. Any client may ask so, at a mirror of any version: the mirror checks the
+    /// Whether the mirror serves a registry. Any client may ask so: the mirror checks the
     /// registry's name before the digest, which is invalid here, and sends no request upstream.
     pub(crate) async fn serves(&self, registry: &RegistryName) -> Result<bool, PullError> {
         let request = self
@@ -111,41 +104,29 @@ impl MirrorConnection {
     pub(super) async fn token(
         &self,
         refusal: &HeaderMap,
-        scope: &str,
+        repository: &str,
     ) -> Result<Option<HeaderValue>, PullError> {
-        let Some(url) = token_url(refusal, scope) else {
+        let Some(url) = anonymous_token_url(refusal, Some(repository)) else {
             return Ok(None);
         };
         let subject = format!("a token of {}", url.origin().ascii_serialization());
-        let answer = if let Some(request) = self.get_if_own(&url) {
-            self.json(&subject, request).await
+        let response = if let Some(request) = self.get_if_own(&url) {
+            self.send(&subject, request).await?
         } else {
             // The registry's own service is reached as the runtime reaches it: with the system's authorities and proxy.
             let failed = |error: reqwest::Error| PullError::TokenService {
                 subject: subject.clone(),
                 source: error.without_url(),
             };
-            let request = configured(Client::builder())
-                .build()
-                .map_err(failed)?
-                .get(url)
-                .timeout(READ_TIMEOUT);
-            let response = request.send().await.map_err(failed)?;
-            async { read_json(&subject, successful(&subject, response).await?).await }.await
+            let client = configured(Client::builder()).build().map_err(failed)?;
+            let request = client.get(url).timeout(READ_TIMEOUT);
+            request.send().await.map_err(failed)?
         };
-        let TokenResponse {
-            token,
-            access_token,
-        } = match answer {
+        let response = match successful(&subject, response).await {
             Err(PullError::Private { .. } | PullError::Denied { .. }) => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
-        let token = [access_token, token]
-            .into_iter()
-            .flatten()
-            .find(|it| !it.is_empty());
-        let header = token.as_deref().and_then(bearer);
-        header
+        issued_token(&read_all(&subject, response, MAX_JSON).await?)
             .map(Some)
             .ok_or_else(|| malformed(&subject, "the response has no usable token"))
     }
@@ -170,29 +151,6 @@ pub(crate) fn authorized(request: RequestBuilder, token: Option<&HeaderValue>) -
         Some(token) => request.header(AUTHORIZATION, token),
         None => request,
     }
-}
-
-/// Where a Bearer challenge sends the client. `scope` applies if the challenge names none.
-fn token_url(headers: &HeaderMap, scope: &str) -> Option<Url> {
-    let values = headers.get_all(WWW_AUTHENTICATE).iter();
-    let texts = values.filter_map(|value| value.to_str().ok());
-    let mut challenges = texts.flat_map(|text| ChallengeParser::new(text).map_while(Result::ok));
-    let challenge = challenges.find(|it| it.scheme.eq_ignore_ascii_case("bearer"))?;
-    let parameter = |name: &str| {
-        let found = challenge
-            .params
-            .iter()
-            .find(|(key, _)| key.eq_ignore_ascii_case(name));
-        found
-            .map(|(_, value)| value.to_unescaped())
-            .filter(|it| !it.is_empty())
-    };
-    let mut url = Url::parse(&parameter("realm")?).ok()?;
-    let scopes = parameter("scope").unwrap_or_else(|| scope.to_owned());
-    url.query_pairs_mut()
-        .extend_pairs(parameter("service").map(|it| ("service", it)))
-        .extend_pairs(scopes.split_whitespace().map(|it| ("scope", it)));
-    matches!(url.scheme(), "http" | "https").then_some(url)
 }
 
 /// Turns a refusal into an error with the mirror's reason.
@@ -262,42 +220,4 @@ pub(super) async fn detail(subject: &str, response: Response) -> Detail {
         printable.take(MAX_DETAIL).collect::<String>()
     });
     Detail(detail.filter(|text| !text.is_empty()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const CHALLENGE: &str =
-        r#"Basic realm="r", bearer realm="https://a.test/t?k=v",service="s",scope="x y""#;
-
-    fn url_of(challenge: &[u8]) -> Option<String> {
-        let value = HeaderValue::from_bytes(challenge).ok()?;
-        token_url(&HeaderMap::from_iter([(WWW_AUTHENTICATE, value)]), "own").map(String::from)
-    }
-
-    #[test]
-    fn a_challenge_leads_to_its_token_service() {
-        for (challenge, expected) in [
-            (
-                CHALLENGE,
-                Some("https://a.test/t?k=v&service=s&scope=x&scope=y"),
-            ),
-            (
-                r#"Bearer realm="http://a.test/t""#,
-                Some("http://a.test/t?scope=own"),
-            ),
-            (r#"Bearer realm="file:///t""#, None),
-            (r#"Basic realm="https://a.test""#, None),
-        ] {
-            assert_eq!(url_of(challenge.as_bytes()).as_deref(), expected);
-        }
-    }
-
-    #[test]
-    fn mutated_challenges_lead_only_to_web_servers() {
-        darner_mutate::each("command-challenges", &[CHALLENGE.as_bytes()], |bytes| {
-            assert!(url_of(bytes).is_none_or(|url| url.starts_with("http")));
-        });
-    }
 }

@@ -111,6 +111,22 @@ impl Challenge {
     }
 }
 
+impl TokenService {
+    /// The first token service in `headers`, for a client that sends no credentials.
+    pub(super) fn for_anonymous(headers: &HeaderMap) -> Option<Self> {
+        let on_web = |realm: &str| match Url::parse(realm) {
+            Ok(url) if matches!(url.scheme(), "http" | "https") => Ok((url, false)),
+            _ => Err(UpstreamFault::InvalidResponse("a realm that is no URL")),
+        };
+        let values = headers.get_all(WWW_AUTHENTICATE).iter();
+        let mut challenges = values.flat_map(|value| known(value, on_web));
+        challenges.find_map(|challenge| match challenge {
+            Ok(Challenge::Bearer(service)) => Some(service),
+            _ => None,
+        })
+    }
+}
+
 /// The challenges of one header that are of a known kind.
 fn known(
     value: &HeaderValue,

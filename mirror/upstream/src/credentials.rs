@@ -9,6 +9,8 @@
 mod cloud;
 mod config;
 
+pub use cloud::AwsKeys;
+
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use darner_mirror_limits::upstream::MAX_REPLY;
 use darner_service::secret::Secret;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderValue, Method};
+use http::{HeaderMap, HeaderValue, Method};
 use reqwest::Request;
 use serde::Deserialize;
 use serde_json::Value;
@@ -46,12 +46,7 @@ pub(super) async fn fetch(
     if login.is_some() && !takes_login {
         return Err(UpstreamFault::Realm(url.origin().ascii_serialization()));
     }
-    let scope = service.scope.clone().or_else(|| repository.map(pull_scope));
-    let parameters = [("scope", scope), ("service", service.service.clone())];
-    let parameters: Vec<_> = parameters
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value?)))
-        .collect();
+    let parameters = parameters(service, repository);
     let with_password = |username: &str, password: &Secret| {
         let mut request = query(url, &parameters);
         request
@@ -99,6 +94,32 @@ pub(super) async fn fetch(
     }
     transport.traffic.record(TrafficEvent::TokenServed);
     issued(transport, response).await
+}
+
+/// The scope is that of the challenge, or else the repository.
+fn parameters(service: &TokenService, repository: Option<&str>) -> Vec<(&'static str, String)> {
+    let scope = service.scope.clone().or_else(|| repository.map(pull_scope));
+    let all = [("scope", scope), ("service", service.service.clone())];
+    let given = all
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value?)));
+    given.collect()
+}
+
+/// Where the challenge in `refusal` sends a client without credentials. This is for commands that pull from a mirror, and so
+/// send their requests themselves.
+pub fn anonymous_token_url(refusal: &HeaderMap, repository: Option<&str>) -> Option<Url> {
+    let service = TokenService::for_anonymous(refusal)?;
+    Some(
+        query(&service.url, &parameters(&service, repository))
+            .url()
+            .clone(),
+    )
+}
+
+/// The `Authorization` header for the token in a token service's response.
+pub fn issued_token(json: &[u8]) -> Option<HeaderValue> {
+    read(json).ok().map(|(header, _)| header)
 }
 
 /// Reads the token in a successful response.
@@ -229,6 +250,31 @@ mod tests {
             let (_, life) = read(reply.as_bytes()).unwrap();
             assert_eq!(life.as_secs(), seconds, "{written}");
         }
+    }
+
+    #[test]
+    fn a_challenge_leads_an_anonymous_client_only_to_a_web_server() {
+        let url_of = |challenge: &[u8]| {
+            let value = HeaderValue::from_bytes(challenge).ok()?;
+            let refusal = HeaderMap::from_iter([(http::header::WWW_AUTHENTICATE, value)]);
+            anonymous_token_url(&refusal, Some("a")).map(String::from)
+        };
+        let both =
+            r#"Basic realm="r", bearer realm="https://a.test/t?k=v",service="s",scope="x y""#;
+        for (challenge, expected) in [
+            (both, Some("https://a.test/t?k=v&scope=x&scope=y&service=s")),
+            (
+                r#"Bearer realm="http://a.test/t""#,
+                Some("http://a.test/t?scope=repository%3Aa%3Apull"),
+            ),
+            (r#"Bearer realm="file:///t""#, None),
+            (r#"Basic realm="https://a.test""#, None),
+        ] {
+            assert_eq!(url_of(challenge.as_bytes()).as_deref(), expected);
+        }
+        darner_mutate::each("command-challenges", &[both.as_bytes()], |bytes| {
+            assert!(url_of(bytes).is_none_or(|url| url.starts_with("http")));
+        });
     }
 
     #[test]

@@ -4,13 +4,12 @@ mod keys;
 mod profile;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use darner_service::clock::system_time;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::signer::Signer as _;
-use object_store::{ListResult, ObjectStore as _, StaticCredentialProvider};
+use object_store::{ListResult, ObjectStore as _};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode, Url};
 
@@ -20,7 +19,7 @@ use super::storage::{
     SIGNED_URL_LIFETIME, StorageVariables, is_plain, problem, retries, signing_options,
 };
 use super::{ObjectRequest, ObjectVersion};
-use keys::AwsKeySource;
+use keys::RenewedAwsKeys;
 use profile::AwsSettings;
 
 const REGION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,8 +28,6 @@ pub(super) struct S3Bucket {
     builder: AmazonS3Builder,
     client: AmazonS3,
     recorder: StorageResponseRecorder,
-    /// A source of keys that the library lacks, and when it is asked next.
-    keys: Option<(AwsKeySource, SystemTime)>,
     /// The region that the storage has named. It is followed once.
     named_region: Option<String>,
 }
@@ -57,6 +54,7 @@ impl S3Bucket {
         let mut builder = AmazonS3Builder::new()
             .with_url(url.as_str())
             .with_retry(retries())
+            .with_credentials(Arc::new(RenewedAwsKeys::new(settings.keys)))
             .with_http_connector(recorder.clone());
         for (name, value) in settings.options {
             // Ignore entries that the library does not know.
@@ -68,22 +66,19 @@ impl S3Bucket {
         if is_plain(endpoint.or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint))) {
             builder = builder.with_allow_http(true);
         }
-        let client = builder.clone().build()?;
         Ok(Self {
-            builder: builder.with_credentials(client.credentials().clone()),
-            client,
+            client: builder.clone().build()?,
+            builder,
             recorder: recorder.clone(),
-            keys: settings.keys.map(|source| (source, SystemTime::UNIX_EPOCH)),
             named_region: None,
         })
     }
 
     pub(super) async fn request(
-        &mut self,
+        &self,
         key: &Path,
         version: Option<&ObjectVersion>,
     ) -> object_store::Result<ObjectRequest> {
-        self.renew_keys().await?;
         let options = signing_options(version);
         let signed = self
             .client
@@ -92,7 +87,6 @@ impl S3Bucket {
     }
 
     pub(super) async fn list(&mut self, prefix: &Path) -> object_store::Result<ListResult> {
-        self.renew_keys().await?;
         let listed = self.client.list_with_delimiter(Some(prefix)).await;
         match self.recorder.take_region() {
             Some(region) if listed.is_err() && self.named_region.is_none() => {
@@ -137,25 +131,8 @@ impl S3Bucket {
     }
 
     fn move_to(&mut self, region: String) -> object_store::Result<()> {
-        self.rebuild(self.builder.clone().with_region(&region))?;
+        self.client = self.builder.clone().with_region(&region).build()?;
         self.named_region = Some(region);
-        Ok(())
-    }
-
-    async fn renew_keys(&mut self) -> object_store::Result<()> {
-        let Some((source, due)) = self.keys.as_mut().filter(|(_, due)| *due <= system_time())
-        else {
-            return Ok(());
-        };
-        let keys = source.fetch().await.map_err(problem)?;
-        *due = keys.renewal(system_time());
-        let keys = Arc::new(StaticCredentialProvider::new(keys.into_credential()));
-        self.rebuild(self.builder.clone().with_credentials(keys))
-    }
-
-    fn rebuild(&mut self, builder: AmazonS3Builder) -> object_store::Result<()> {
-        self.client = builder.clone().build()?;
-        self.builder = builder;
         Ok(())
     }
 }

@@ -30,6 +30,7 @@ use crate::metrics::PerRegistryMetrics;
 use crate::origin::RegistryOrigin;
 use crate::setup::UpstreamSetup;
 use crate::transport::RegistryTransport;
+pub use aws::keys::AwsKeys;
 use request::IdentityClients;
 
 /// For all requests of one login, with their retries.

@@ -1,20 +1,23 @@
-//! Keys of AWS from the sources that the storage library lacks.
+//! The user's keys of AWS: from a profile's program, or else from where a mirror finds its own.
 
+use std::fmt;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use darner_service::telemetry::with_causes;
+use darner_mirror_upstream::AwsKeys;
+use darner_service::clock::system_time;
+use darner_service::cloud::CloudVariables;
+use futures_util::future::BoxFuture;
+use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
-use reqwest::header::AUTHORIZATION;
-use serde::Deserialize;
 use tokio::process::Command;
+use tokio::sync::Mutex;
+
+use super::super::storage::problem;
 
 /// A program may wait for the user to type a code.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
-const SERVICE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Keys are renewed when half of their time has passed, because a signature ends with its keys. This is the time of
-/// keys that state none.
-const UNSTATED_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 #[cfg_attr(test, derive(Debug, PartialEq))]
 pub(super) enum AwsKeySource {
@@ -22,22 +25,19 @@ pub(super) enum AwsKeySource {
     Process(String),
     /// The name of a profile with single sign-on or a role, which the AWS CLI resolves.
     Cli(String),
-    /// A container's credential service, without a file for its token.
-    Container { url: String, token: Option<String> },
+    /// Keys or a role in the environment, or else the machine's role.
+    Environment(CloudVariables),
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct IssuedAwsKeys {
-    access_key_id: String,
-    secret_access_key: String,
-    #[serde(alias = "Token")]
-    session_token: Option<String>,
-    expiration: Option<String>,
+/// Gives the storage library the keys of a source.
+pub(super) struct RenewedAwsKeys {
+    source: AwsKeySource,
+    /// With the time of their renewal.
+    current: Mutex<Option<(Arc<AwsCredential>, SystemTime)>>,
 }
 
 impl AwsKeySource {
-    pub(super) async fn fetch(&self) -> Result<IssuedAwsKeys, String> {
+    async fn fetch(&self) -> Result<AwsKeys, String> {
         let (source, output) = match self {
             Self::Process(line) => (
                 "the profile's credential_process".to_owned(),
@@ -53,19 +53,16 @@ impl AwsKeySource {
                 )
                 .await,
             ),
-            Self::Container { url, token } => (
-                "the service at AWS_CONTAINER_CREDENTIALS_FULL_URI".to_owned(),
-                ask(url, token.as_deref())
-                    .await
-                    .map_err(|error| with_causes(&error.without_url())),
-            ),
+            Self::Environment(variables) => {
+                return AwsKeys::of_user(variables).await.map_err(|why| {
+                    format!("there are no keys; set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY ({why})")
+                });
+            }
         };
         let output = output.map_err(|why| format!("{source} failed: {why}"))?;
         // The parser's message could contain a key.
-        let keys = serde_json::from_slice(&output)
-            .ok()
-            .filter(IssuedAwsKeys::fit_headers);
-        keys.ok_or_else(|| format!("{source} gave no AccessKeyId and SecretAccessKey in JSON"))
+        serde_json::from_slice(&output)
+            .map_err(|_| format!("{source} gave no AccessKeyId and SecretAccessKey in JSON"))
     }
 }
 
@@ -84,44 +81,40 @@ async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, String> {
     }
 }
 
-async fn ask(url: &str, token: Option<&str>) -> reqwest::Result<Vec<u8>> {
-    let client = reqwest::Client::builder()
-        .no_proxy()
-        .timeout(SERVICE_TIMEOUT);
-    let mut request = client.build()?.get(url);
-    if let Some(token) = token {
-        request = request.header(AUTHORIZATION, token);
+impl RenewedAwsKeys {
+    pub(super) fn new(source: AwsKeySource) -> Self {
+        let current = Mutex::default();
+        Self { source, current }
     }
-    let response = request.send().await?.error_for_status()?;
-    Ok(response.bytes().await?.into())
+
+    async fn get(&self) -> Result<Arc<AwsCredential>, String> {
+        let mut current = self.current.lock().await;
+        if let Some((keys, _)) = current.as_ref().filter(|(_, due)| system_time() < *due) {
+            return Ok(keys.clone());
+        }
+        let keys = self.source.fetch().await?;
+        let due = keys.renewal(system_time());
+        let keys = Arc::new(keys.into_credential()?);
+        *current = Some((keys.clone(), due));
+        Ok(keys)
+    }
 }
 
-impl IssuedAwsKeys {
-    /// The library panics on text that does not fit into a header.
-    fn fit_headers(&self) -> bool {
-        let mut texts = self.session_token.iter().chain([&self.access_key_id]);
-        texts.all(|text| !text.contains(char::is_control))
-    }
+impl CredentialProvider for RenewedAwsKeys {
+    type Credential = AwsCredential;
 
-    /// When to ask for new keys.
-    pub(super) fn renewal(&self, now: SystemTime) -> SystemTime {
-        let end = self
-            .expiration
-            .as_ref()
-            .map(|end| end.replace("+00:00", "Z"));
-        let end = end.and_then(|end| humantime::parse_rfc3339(&end).ok());
-        let left = end.map_or(UNSTATED_LIFETIME, |end| {
-            end.duration_since(now).unwrap_or_default()
-        });
-        now + left / 2
+    fn get_credential<'a, 'b>(&'a self) -> BoxFuture<'b, object_store::Result<Arc<AwsCredential>>>
+    where
+        'a: 'b,
+        Self: 'b,
+    {
+        Box::pin(async { self.get().await.map_err(problem) })
     }
+}
 
-    pub(super) fn into_credential(self) -> AwsCredential {
-        AwsCredential {
-            key_id: self.access_key_id,
-            secret_key: self.secret_access_key,
-            token: self.session_token,
-        }
+impl fmt::Debug for RenewedAwsKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RenewedAwsKeys")
     }
 }
 
@@ -129,24 +122,25 @@ impl IssuedAwsKeys {
 mod tests {
     use super::*;
 
+    fn process(line: &str) -> RenewedAwsKeys {
+        RenewedAwsKeys::new(AwsKeySource::Process(line.to_owned()))
+    }
+
     #[tokio::test]
-    async fn keys_of_a_process_are_renewed_before_they_expire() {
-        let json = r#"{"Version":1,"AccessKeyId":"A","SecretAccessKey":"B","Expiration":"1970-01-01T02:00:00+00:00"}"#;
-        let keys = AwsKeySource::Process(format!("echo '{json}'"))
-            .fetch()
-            .await
-            .unwrap();
-        let hour = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hours * 3600);
-        assert_eq!(
-            [0, 3].map(|now| keys.renewal(hour(now))),
-            [hour(1), hour(3)]
-        );
+    async fn keys_of_a_process_are_kept_until_their_renewal() {
+        for (year, is_kept) in [(2999, true), (2000, false)] {
+            let keys = process(&format!(
+                r#"echo '{{"AccessKeyId":"'$$'","SecretAccessKey":"B","Expiration":"{year}-01-01T00:00:00Z"}}'"#
+            ));
+            let (first, second) = (keys.get().await.unwrap(), keys.get().await.unwrap());
+            assert_eq!(first.key_id == second.key_id, is_kept);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_error_names_the_process_and_not_its_output() {
         for line in ["exit 1", "echo '\"hidden\"'"] {
-            let error = AwsKeySource::Process(line.to_owned())
-                .fetch()
-                .await
-                .err()
-                .unwrap();
+            let error = process(line).get().await.unwrap_err();
             assert!(error.contains("credential_process") && !error.contains("hidden"));
         }
     }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use darner_service::cloud::CloudVariables;
+
 use super::super::storage::StorageVariables;
 use super::keys::AwsKeySource;
 
@@ -26,8 +28,7 @@ type AwsEntries = BTreeMap<String, String>;
 pub(super) struct AwsSettings {
     /// The library's options. Each is named like its variable, in lower case.
     pub(super) options: AwsEntries,
-    /// `None` if the library finds the keys.
-    pub(super) keys: Option<AwsKeySource>,
+    pub(super) keys: AwsKeySource,
 }
 
 impl AwsSettings {
@@ -42,10 +43,7 @@ impl AwsSettings {
             .iter()
             .filter(|(name, _)| name.starts_with("AWS_"));
         let options = options.map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));
-        let mut settings = Self {
-            options: options.collect(),
-            keys: None,
-        };
+        let mut options: AwsEntries = options.collect();
         let variable = |name: &str| variables.get(name).map(String::as_str);
         let name = flag
             .or(variable("AWS_PROFILE"))
@@ -56,99 +54,73 @@ impl AwsSettings {
             section(config, &format!("profile {name}")),
             section(credentials, name),
         ];
-        let has_keys = settings.has(KEYS[0]);
+        let has_keys = options.contains_key(KEYS[0]);
         if name != "default" && !has_keys && sections.iter().all(Option::is_none) {
             return Err(format!(
                 "the profile {name} is neither in ~/.aws/config nor in ~/.aws/credentials; see --profile and AWS_PROFILE"
             ));
         }
         let profile: AwsEntries = sections.into_iter().flatten().flatten().collect();
-        if flag.is_some() || !has_keys {
-            settings.use_keys_of(name, &profile);
-        }
-        settings.add_defaults(&profile, config);
-        settings.fall_back_to_role()?;
-        Ok(settings)
+        let program = (flag.is_some() || !has_keys)
+            .then(|| use_keys_of(&mut options, name, &profile))
+            .flatten();
+        add_defaults(&mut options, &profile, config);
+        let keys = program.unwrap_or_else(|| {
+            let all = options.iter();
+            let all = all.map(|(name, value)| (name.to_ascii_uppercase().into(), value.into()));
+            AwsKeySource::Environment(CloudVariables::of(&Vec::from_iter(all)))
+        });
+        Ok(Self { options, keys })
     }
+}
 
-    fn has(&self, name: &str) -> bool {
-        self.options.contains_key(name)
-    }
+/// Puts the profile's keys or role into `options`, or returns the program that has its keys.
+fn use_keys_of(options: &mut AwsEntries, name: &str, profile: &AwsEntries) -> Option<AwsKeySource> {
+    let entry = |name: &str| {
+        profile
+            .get(name)
+            .or_else(|| profile.get(name.strip_prefix("aws_")?))
+    };
+    let names = if entry(WEB_IDENTITY[0]).is_some() {
+        WEB_IDENTITY
+    } else if FOR_CLI.iter().any(|name| profile.contains_key(*name)) {
+        return Some(AwsKeySource::Cli(name.to_owned()));
+    } else if entry(KEYS[0]).is_some() {
+        KEYS
+    } else {
+        return entry("credential_process")
+            .cloned()
+            .map(AwsKeySource::Process);
+    };
+    options.retain(|name, _| !KEYS.contains(&name.as_str()));
+    let entries = names.map(|name| Some((name.to_owned(), entry(name)?.clone())));
+    options.extend(entries.into_iter().flatten());
+    None
+}
 
-    /// Changes nothing if the profile has no keys.
-    fn use_keys_of(&mut self, name: &str, profile: &AwsEntries) {
-        let entry = |name: &str| {
-            profile
-                .get(name)
-                .or_else(|| profile.get(name.strip_prefix("aws_")?))
-        };
-        let mut names: &[&str] = &[];
-        if entry(WEB_IDENTITY[0]).is_some() {
-            names = &WEB_IDENTITY[..];
-        } else if FOR_CLI.iter().any(|name| profile.contains_key(*name)) {
-            self.keys = Some(AwsKeySource::Cli(name.to_owned()));
-        } else if entry(KEYS[0]).is_some() {
-            names = &KEYS[..];
-        } else if let Some(line) = entry("credential_process") {
-            self.keys = Some(AwsKeySource::Process(line.clone()));
-        } else {
-            return;
+/// Takes from the profile what the environment does not say.
+fn add_defaults(options: &mut AwsEntries, profile: &AwsEntries, config: &str) {
+    let services = profile
+        .get("services")
+        .and_then(|name| section(config, &format!("services {name}")));
+    let endpoint = services.as_ref().and_then(|all| all.get("s3.endpoint_url"));
+    let endpoint = endpoint.or(profile.get("endpoint_url"));
+    // The library's own name for the address of the metadata service.
+    let instance = options.get("aws_metadata_endpoint").cloned();
+    // `aws_region` and `aws_endpoint_url` take precedence over the first two.
+    let defaults = [
+        ("aws_default_region", profile.get("region")),
+        ("aws_endpoint", endpoint),
+        ("aws_ec2_metadata_service_endpoint", instance.as_ref()),
+    ];
+    let others = profile
+        .iter()
+        .map(|(name, value)| (name.as_str(), Some(value)));
+    let others = others.filter(|(name, _)| name.starts_with("aws_") && !KEYS.contains(name));
+    for (name, value) in others.chain(defaults) {
+        if let Some(value) = value.filter(|_| !options.contains_key(name)) {
+            options.insert(name.to_owned(), value.clone());
         }
-        self.options
-            .retain(|name, _| !KEYS.contains(&name.as_str()));
-        let entries = names
-            .iter()
-            .filter_map(|name| Some(((*name).to_owned(), entry(name)?.clone())));
-        self.options.extend(entries);
-    }
-
-    /// Takes from the profile what the environment does not say.
-    fn add_defaults(&mut self, profile: &AwsEntries, config: &str) {
-        let services = profile
-            .get("services")
-            .and_then(|name| section(config, &format!("services {name}")));
-        let endpoint = services.as_ref().and_then(|all| all.get("s3.endpoint_url"));
-        let endpoint = endpoint.or(profile.get("endpoint_url"));
-        let instance = self.options.get("aws_ec2_metadata_service_endpoint");
-        let instance = instance.map(|url| url.trim_end_matches('/').to_owned());
-        // The library prefers `aws_region` and `aws_endpoint_url` to these.
-        let defaults = [
-            ("aws_default_region", profile.get("region")),
-            ("aws_endpoint", endpoint),
-            ("aws_metadata_endpoint", instance.as_ref()),
-        ];
-        let others = profile
-            .iter()
-            .map(|(name, value)| (name.as_str(), Some(value)));
-        let others = others.filter(|(name, _)| name.starts_with("aws_") && !KEYS.contains(name));
-        for (name, value) in others.chain(defaults) {
-            if let Some(value) = value.filter(|_| !self.has(name)) {
-                self.options.insert(name.to_owned(), value.clone());
-            }
-        }
-    }
-
-    /// Handles the cases in which the library would wrongly ask for the instance's role.
-    fn fall_back_to_role(&mut self) -> Result<(), String> {
-        let known = [
-            KEYS[0],
-            WEB_IDENTITY[0],
-            "aws_container_credentials_relative_uri",
-            "aws_container_authorization_token_file",
-        ];
-        if self.keys.is_some() || known.iter().any(|name| self.has(name)) {
-            return Ok(());
-        }
-        let option = |name: &str| self.options.get(name).cloned();
-        if let Some(url) = option("aws_container_credentials_full_uri") {
-            let token = option("aws_container_authorization_token");
-            self.keys = Some(AwsKeySource::Container { url, token });
-        } else if option("aws_ec2_metadata_disabled")
-            .is_some_and(|it| it.eq_ignore_ascii_case("true"))
-        {
-            return Err("there are no keys; set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned());
-        }
-        Ok(())
     }
 }
 
@@ -238,21 +210,19 @@ mod tests {
     #[test]
     fn other_sources_of_keys_are_never_replaced_by_the_role_of_the_machine() {
         let keys = |variables| settings(None, variables, "").map(|settings| settings.keys);
-        assert_eq!(keys(""), Ok(None));
         assert_eq!(
             keys("PROFILE=tool"),
-            Ok(Some(AwsKeySource::Process("keys --for=me".to_owned())))
+            Ok(AwsKeySource::Process("keys --for=me".to_owned()))
         );
         assert_eq!(
             keys("PROFILE=role"),
-            Ok(Some(AwsKeySource::Cli("role".to_owned())))
+            Ok(AwsKeySource::Cli("role".to_owned()))
         );
-        assert!(matches!(
-            keys("CONTAINER_CREDENTIALS_FULL_URI=u"),
-            Ok(Some(AwsKeySource::Container { .. }))
-        ));
+        let Ok(AwsKeySource::Environment(pod)) = keys("PROFILE=pod") else {
+            panic!("the profile has a program");
+        };
+        assert_eq!(pod.get("AWS_WEB_IDENTITY_TOKEN_FILE"), Some("/token"));
         assert!(keys("PROFILE=typo").unwrap_err().contains("typo"));
-        assert!(keys("EC2_METADATA_DISABLED=true").is_err());
     }
 
     #[test]

@@ -12,8 +12,8 @@ use darner_service::clock::unix_time;
 use darner_service::cloud::{CloudVariables, EcrRegistry};
 use darner_service::pem;
 use darner_service::secret::Secret;
+use http::Request;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Request};
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use reqwest::Certificate;
 use serde::Deserialize;
@@ -25,6 +25,7 @@ use endpoints::AwsEndpoints;
 
 const SERVICE: &str = "ECR's API";
 const OPERATION: &str = "AmazonEC2ContainerRegistry_V20150921.GetAuthorizationToken";
+const CANNOT_SIGN: &str = "the keys of AWS cannot sign a request";
 const NO_PARAMETERS: &str = "{}";
 
 /// It has no `Debug`, so that the password cannot be logged.
@@ -51,8 +52,8 @@ pub(super) async fn login(
     let endpoints = AwsEndpoints::new(variables, ecr)?;
     let keys = keys::find(clients, variables, &endpoints).await;
     let keys = keys.map_err(|why| format!("AWS has no keys for this pod or machine: {why}"))?;
-    let signed = signed(&endpoints.ecr, &keys, &ecr.region);
-    let signed = signed.ok_or("the keys of AWS cannot sign a request")?;
+    let signed = signed(&endpoints.ecr, &keys.into_credential()?, &ecr.region);
+    let signed = signed.ok_or(CANNOT_SIGN)?;
     let request = clients.public.post(endpoints.ecr).headers(signed);
     let reply = ask(SERVICE, request.body(NO_PARAMETERS)).await?;
     let login = json::<EcrTokenReply>(SERVICE, &reply)?.login(unix_time());
@@ -73,10 +74,6 @@ pub(super) fn authorities(variables: &CloudVariables) -> Result<Option<Vec<Certi
 
 /// The headers of the signed call.
 fn signed(url: &Url, keys: &AwsCredential, region: &str) -> Option<http::HeaderMap> {
-    // The library panics on text that does not fit into a header.
-    for text in keys.token.iter().chain([&keys.key_id]) {
-        HeaderValue::from_str(text).ok()?;
-    }
     let mut request = Request::post(url.as_str())
         .header(CONTENT_TYPE, "application/x-amz-json-1.1")
         .header("x-amz-target", OPERATION)

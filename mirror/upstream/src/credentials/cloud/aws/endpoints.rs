@@ -1,4 +1,4 @@
-//! The addresses of AWS's services for one registry, chosen by the variables of the AWS SDKs. Pure.
+//! The addresses of AWS's services for a registry or a command, chosen by the variables of the AWS SDKs. Pure.
 
 use darner_service::cloud::{CloudVariables, EcrRegistry};
 use url::Url;
@@ -16,6 +16,28 @@ pub(super) struct AwsEndpoints {
 
 impl AwsEndpoints {
     pub(super) fn new(variables: &CloudVariables, ecr: &EcrRegistry) -> Result<Self, String> {
+        Self::in_region(variables, (&ecr.region, ecr.partition), Some(&ecr.api_host))
+    }
+
+    /// For a command, whose region is in the environment.
+    pub(super) fn of_user(variables: &CloudVariables) -> Result<Self, String> {
+        let region = variables.get("AWS_REGION");
+        let region = region
+            .or(variables.get("AWS_DEFAULT_REGION"))
+            .unwrap_or("us-east-1");
+        let partition = if region.starts_with("cn-") {
+            "amazonaws.com.cn"
+        } else {
+            "amazonaws.com"
+        };
+        Self::in_region(variables, (region, partition), None)
+    }
+
+    fn in_region(
+        variables: &CloudVariables,
+        (home, domain): (&str, &str),
+        registry_api: Option<&str>,
+    ) -> Result<Self, String> {
         let is = |name, value: &str| {
             let given = variables.get(name);
             given.is_some_and(|given| given.eq_ignore_ascii_case(value))
@@ -29,21 +51,20 @@ impl AwsEndpoints {
         };
         // The registry's own form counts only in its region: other regions may lack it.
         let form = |region: &str| {
-            let is_own = region == ecr.region;
+            let own = registry_api.filter(|_| region == home);
             let is_fips =
-                is("AWS_USE_FIPS_ENDPOINT", "true") || is_own && ecr.api_host.contains("-fips.");
+                is("AWS_USE_FIPS_ENDPOINT", "true") || own.is_some_and(|it| it.contains("-fips."));
             let is_dual_stack = is("AWS_USE_DUALSTACK_ENDPOINT", "true")
-                || is_own && !ecr.api_host.starts_with("api.");
-            let dual_stack = dual_stack_domain(ecr.partition).filter(|_| is_dual_stack);
+                || own.is_some_and(|it| !it.starts_with("api."));
+            let dual_stack = dual_stack_domain(domain).filter(|_| is_dual_stack);
             (if is_fips { "-fips" } else { "" }, dual_stack)
         };
-        let (region, domain) = (ecr.region.as_str(), ecr.partition);
-        let ecr_host = match form(region) {
-            (fips, Some(domain)) => format!("ecr{fips}.{region}.{domain}"),
-            (fips, None) => format!("api.ecr{fips}.{region}.{domain}"),
+        let ecr_host = match form(home) {
+            (fips, Some(domain)) => format!("ecr{fips}.{home}.{domain}"),
+            (fips, None) => format!("api.ecr{fips}.{home}.{domain}"),
         };
         // A private network has an endpoint of STS in its own region only.
-        let region = variables.get("AWS_REGION").unwrap_or(region);
+        let region = variables.get("AWS_REGION").unwrap_or(home);
         let sts_host = match form(region) {
             (fips, Some(domain)) => format!("sts{fips}.{region}.{domain}"),
             // In GovCloud the plain name is the FIPS endpoint.
@@ -132,6 +153,22 @@ mod tests {
             elsewhere.sts.host_str(),
             Some("sts.eu-west-1.amazonaws.com")
         );
+    }
+
+    #[test]
+    fn a_command_finds_sts_in_the_region_of_its_environment() {
+        for (name, region, sts) in [
+            ("AWS_REGION", "", "sts.us-east-1.amazonaws.com"),
+            ("AWS_REGION", "eu-west-1", "sts.eu-west-1.amazonaws.com"),
+            (
+                "AWS_DEFAULT_REGION",
+                "cn-north-1",
+                "sts.cn-north-1.amazonaws.com.cn",
+            ),
+        ] {
+            let found = AwsEndpoints::of_user(&CloudVariables::of(&[(name.into(), region.into())]));
+            assert_eq!(found.unwrap().sts.host_str(), Some(sts));
+        }
     }
 
     #[test]
