@@ -29,10 +29,7 @@ pub(super) fn write(
 ) -> Result<(Settings, Vec<ReplacedFile>)> {
     let mut file = ReplacedFile::new(role.file("toml"))?;
     let mut replaced = Vec::new();
-    let before = file
-        .before
-        .as_deref()
-        .map(|text| text.trim_start_matches('\u{feff}').parse::<Table>());
+    let before = file.before.as_deref().map(str::parse::<Table>);
     let before = before
         .transpose()
         .map_err(|error| WrongSettings(format!("{}: {error}", file.path.display())))?;
