@@ -6,13 +6,19 @@ use std::net::{IpAddr, SocketAddr};
 use reqwest::{Client, ClientBuilder, Url, redirect};
 
 /// For any listener of a node. A mirror is on this host or in its network.
-pub(crate) fn for_node() -> ClientBuilder {
-    without_redirects().no_proxy()
+pub(crate) fn for_node(url: &str) -> ClientBuilder {
+    let http = without_redirects().no_proxy();
+    if url.starts_with("http://") {
+        // Reading the system's CA certificates would take longer than most commands.
+        http.tls_certs_only([])
+    } else {
+        http
+    }
 }
 
 pub(crate) fn for_manager(url: &str) -> ClientBuilder {
     if Url::parse(url).is_ok_and(|url| bypasses_proxy(&url)) {
-        for_node()
+        for_node(url)
     } else {
         without_redirects()
     }

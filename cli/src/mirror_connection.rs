@@ -23,10 +23,9 @@ impl MirrorConnection {
         ca: Option<&str>,
         options: fn(ClientBuilder) -> ClientBuilder,
     ) -> reqwest::Result<Self> {
-        let mut http = options(configured(http_clients::for_node()));
-        if ca.is_some() || via.scheme() == "http" {
-            let ca = Certificate::from_pem_bundle(ca.unwrap_or_default().as_bytes())?;
-            http = http.tls_certs_only(ca);
+        let mut http = options(configured(http_clients::for_node(via.as_str())));
+        if let Some(ca) = ca {
+            http = http.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes())?);
         }
         Ok(Self {
             http: http.build()?,

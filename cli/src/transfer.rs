@@ -8,7 +8,7 @@
 //!   in their first part, so they are fetched once more from the start.
 
 use std::fmt;
-use std::io::{self, Read};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -151,15 +151,16 @@ impl Received {
     }
 
     /// The bytes that `reader` has left. Blocks.
-    pub(crate) fn read(mut reader: impl Read, expected: ExpectedContent) -> io::Result<Self> {
+    pub(crate) fn read(reader: impl Read, expected: ExpectedContent) -> io::Result<Self> {
         let mut received = Self::new(expected);
-        let mut buffer = vec![0; HASH_BUFFER];
-        loop {
-            match reader.read(&mut buffer)? {
-                0 => return Ok(received),
-                read => received.add(&buffer[..read]),
-            }
+        // Its buffer is not zeroed, which would cost more than a small file.
+        let mut reader = BufReader::with_capacity(HASH_BUFFER, reader);
+        while let bytes @ [_, ..] = reader.fill_buf()? {
+            let length = bytes.len();
+            received.add(bytes);
+            reader.consume(length);
         }
+        Ok(received)
     }
 
     pub(crate) fn version(&self) -> &ContentVersion {

@@ -209,13 +209,14 @@ impl ManagerApiClient {
     }
 
     fn of_local_socket() -> Result<Self, ClientError> {
-        let http = http_clients::for_node()
+        let manager = "http://localhost".to_owned();
+        let http = http_clients::for_node(&manager)
             .unix_socket(local_socket().ok_or(ClientError::NoLogin)?)
             .timeout(REQUEST_TIMEOUT)
             .build();
         Ok(Self {
             http: http.map_err(ClientError::Http)?,
-            manager: "http://localhost".to_owned(),
+            manager,
             token: None,
             renewal: String::new(),
         })

@@ -1,5 +1,6 @@
 //! Requests for a file: to a mirror, or to the file's own server.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -48,7 +49,8 @@ pub(super) enum GetRoute {
 #[derive(Debug)]
 pub(super) struct GetClient {
     mirror: MirrorConnection,
-    origin: reqwest::Client,
+    /// Made when it is needed, because reading the system's CA certificates costs more than a small download.
+    origin: OnceLock<reqwest::Client>,
     /// For each [`GetRoute`], whether its server has responded since the client last gave up on it.
     has_responded: [AtomicBool; 2],
     /// Takes the place of the public hub.
@@ -106,18 +108,29 @@ pub(super) struct GetResponse {
 
 impl GetClient {
     pub(super) fn new(args: &GetArgs, expected: Option<Digest>) -> Result<Self, GetError> {
-        let options = |builder: reqwest::ClientBuilder| {
-            builder
-                .read_timeout(FIRST_BYTE_TIMEOUT)
-                .http1_allow_obsolete_multiline_headers_in_responses(true)
-                .http1_ignore_invalid_headers_in_responses(true)
-        };
-        let origin = options(configured(reqwest::Client::builder()));
+        Ok(Self {
+            mirror: MirrorConnection::with_options(&args.via, None, tolerant)
+                .map_err(GetError::Client)?,
+            origin: OnceLock::new(),
+            has_responded: Default::default(),
+            hub: None,
+            headers: args.headers.iter().cloned().collect(),
+            named: args.what.clone(),
+            expected,
+            only_mirror: args.only_mirror,
+            objects: Objects::new(args.profile.clone()),
+        })
+    }
+
+    fn origin(&self) -> Result<&reqwest::Client, GetError> {
+        if let Some(client) = self.origin.get() {
+            return Ok(client);
+        }
         // Of the user's headers, the library withholds only these from another host.
-        let mut names = args.headers.iter().map(|(name, _)| name);
+        let mut names = self.headers.keys();
         let has_other_headers = names.any(|name| name != AUTHORIZATION && name != COOKIE);
         // `send_request` follows the redirects that would take them there, and the hub's, which have the hash of the file.
-        let origin = origin.redirect(redirect::Policy::custom(move |attempt| {
+        let redirects = redirect::Policy::custom(move |attempt| {
             let leaves = |from: &Url| has_other_headers && from.origin() != attempt.url().origin();
             if attempt
                 .previous()
@@ -128,19 +141,10 @@ impl GetClient {
             } else {
                 redirect::Policy::limited(MAX_REDIRECTS).redirect(attempt)
             }
-        }));
-        Ok(Self {
-            mirror: MirrorConnection::with_options(&args.via, None, options)
-                .map_err(GetError::Client)?,
-            origin: origin.build().map_err(GetError::Client)?,
-            has_responded: Default::default(),
-            hub: None,
-            headers: args.headers.iter().cloned().collect(),
-            named: args.what.clone(),
-            expected,
-            only_mirror: args.only_mirror,
-            objects: Objects::new(args.profile.clone()),
-        })
+        });
+        let client = tolerant(configured(reqwest::Client::builder())).redirect(redirects);
+        let client = client.build().map_err(GetError::Client)?;
+        Ok(self.origin.get_or_init(|| client))
     }
 
     pub(super) fn with_hub(self, hub: Option<Url>) -> Self {
@@ -256,7 +260,7 @@ impl GetClient {
             let (named, target) = (target, signed.as_ref().unwrap_or(target));
             let (mut current, mut digest) = (target.clone(), None);
             for _ in 0..=MAX_REDIRECTS {
-                let (request, server_name) = self.request(route, &current);
+                let (request, server_name) = self.request(route, &current)?;
                 let mut request = request.header(ACCEPT_ENCODING, "identity");
                 if has_same_host(signed.as_ref().unwrap_or(&self.named), &current) {
                     request = request.headers(self.headers.clone());
@@ -338,10 +342,14 @@ impl GetClient {
         }
     }
 
-    fn request(&self, route: GetRoute, target: &GetTarget) -> (reqwest::RequestBuilder, String) {
+    fn request(
+        &self,
+        route: GetRoute,
+        target: &GetTarget,
+    ) -> Result<(reqwest::RequestBuilder, String), GetError> {
         let mirror = format!("the mirror at {}", self.mirror.url());
         let at_mirror = |path: &str| self.mirror.request(Method::GET, path);
-        match (route, target) {
+        Ok(match (route, target) {
             (GetRoute::Server, GetTarget::Url(url)) => {
                 let hub = self.hub.as_ref().filter(|_| is_hub_url(url));
                 let mut at = hub.map_or((**url).clone(), |hub| {
@@ -352,7 +360,7 @@ impl GetClient {
                 });
                 at.set_query(url.query());
                 let host = format!("the host {}", at.host_str().unwrap_or_default());
-                (self.origin.get(at), host)
+                (self.origin()?.get(at), host)
             }
             (_, GetTarget::Digest(digest)) => (at_mirror(&format!("/file/{digest}")), mirror),
             (_, GetTarget::Url(url)) if is_hub_url(url) => {
@@ -371,8 +379,16 @@ impl GetClient {
                 }
                 (request, mirror)
             }
-        }
+        })
     }
+}
+
+/// Accepts slow servers and sloppy headers, as curl does.
+fn tolerant(builder: reqwest::ClientBuilder) -> reqwest::ClientBuilder {
+    builder
+        .read_timeout(FIRST_BYTE_TIMEOUT)
+        .http1_allow_obsolete_multiline_headers_in_responses(true)
+        .http1_ignore_invalid_headers_in_responses(true)
 }
 
 /// Whether this is a Hugging Face Hub URL, which mirrors serve under `/hf`.

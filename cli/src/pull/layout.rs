@@ -148,7 +148,7 @@ impl Layout {
         let (file, path, target) = opened.await?;
         // Where reading ends, writing goes on.
         let (reader, expected) = (file.clone(), ExpectedContent::exactly(*digest, size));
-        let received = blocking(move || Received::read(reader, expected)).await;
+        let received = blocking(move || Received::read(&*reader, expected)).await;
         Ok(PartialLayoutBlob {
             directory: &self.directory,
             received: received.map_err(PullError::file(&path, "read"))?,
@@ -257,7 +257,12 @@ impl TransferSink for PartialLayoutBlob<'_> {
     }
 
     async fn restart(&mut self, version: ContentVersion) -> Result<(), PullError> {
+        let was_empty = self.received.len() == 0;
         self.received.clear(version);
+        // ext4 writes out a truncated file when it is closed.
+        if was_empty {
+            return Ok(());
+        }
         let mut file = self.file.clone();
         let empty = move |_: &_| file.set_len(0).and_then(|()| file.rewind());
         let emptied = self.directory.spawn(empty).await;
