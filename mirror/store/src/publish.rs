@@ -73,7 +73,9 @@ impl StoreInner {
         };
         let last_use = last_use.map_err(|error| self.write_failed(error, size))?;
         let directory = self.layout.blobs(digest);
-        if let Err(error) = disk::sync_directory(&directory) {
+        // After a crash, such a file counts only if the index has it, which is written later.
+        let may_be_lost = size <= SMALL && !digest.is_of_content();
+        if !may_be_lost && let Err(error) = disk::sync_directory(&directory) {
             self.remove_unless_blob(digest);
             return Err(failed("sync", &directory, error));
         }

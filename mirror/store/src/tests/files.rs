@@ -72,6 +72,21 @@ async fn file_download_resumes_after_a_restart() {
 }
 
 #[tokio::test]
+async fn a_small_file_costs_no_commit_and_is_downloaded_again_after_a_crash() {
+    let fixture = fixture(1 << 30);
+    let (kept, lost) = (file(4096, 5), file(4096, 6));
+    kept.download(&fixture.store).await;
+    fixture.store.flush().await;
+    lost.download(&fixture.store).await;
+    let crashed = fixture.crash();
+    let store = open(&crashed).unwrap();
+    assert_eq!(read(&store.get(&kept.digest).unwrap()).await, kept.content);
+    assert!(store.get(&lost.digest).is_none() && !blob(&crashed, &lost.digest).exists());
+    lost.download(&store).await;
+    assert_eq!(read(&store.get(&lost.digest).unwrap()).await, lost.content);
+}
+
+#[tokio::test]
 async fn a_file_that_the_index_does_not_know_is_removed() {
     let fixture = fixture(1 << 30);
     let sample = file(PIECE, 4);
