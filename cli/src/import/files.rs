@@ -13,6 +13,8 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
+use rustix::buffer::spare_capacity;
+use rustix::io::pread;
 use serde::de::DeserializeOwned;
 
 use super::archive::{IndexedArchive, JoinedArchives, SpoolRoom};
@@ -208,18 +210,22 @@ impl LayoutFile {
     /// Up to `limit` bytes from `offset` on.
     pub(crate) fn read_at(&self, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
         let offset = offset.min(self.size);
-        let mut bytes = vec![0; (self.size - offset).min(limit as u64) as usize];
-        self.fill(offset, &mut bytes)?;
-        Ok(bytes)
-    }
-
-    fn fill(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        match &self.bytes {
-            FileBytes::Disk(file) => file.read_exact_at(buffer, self.start + offset),
-            FileBytes::Memory(bytes) => {
-                (&bytes[(self.start + offset) as usize..]).read_exact(buffer)
+        let length = (self.size - offset).min(limit as u64) as usize;
+        // Not zeroed, which would cost half as much as reading.
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            let at = self.start + offset + bytes.len() as u64;
+            match &self.bytes {
+                FileBytes::Disk(file) => {
+                    if pread(file, spare_capacity(&mut bytes), at)? == 0 {
+                        return Err(ErrorKind::UnexpectedEof.into());
+                    }
+                }
+                FileBytes::Memory(all) => bytes.extend_from_slice(&all[at as usize..][..length]),
             }
         }
+        bytes.truncate(length);
+        Ok(bytes)
     }
 
     pub(super) fn json<T: DeserializeOwned>(
@@ -245,7 +251,11 @@ impl LayoutFile {
 impl Read for LayoutFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.size.min(buffer.len() as u64);
-        self.fill(0, &mut buffer[..length as usize])?;
+        let buffer = &mut buffer[..length as usize];
+        match &self.bytes {
+            FileBytes::Disk(file) => file.read_exact_at(buffer, self.start)?,
+            FileBytes::Memory(bytes) => (&bytes[self.start as usize..]).read_exact(buffer)?,
+        }
         self.start += length;
         self.size -= length;
         Ok(length as usize)
