@@ -64,12 +64,16 @@ impl ResolveCall<'_> {
                     .await;
             }
         }
-        let (decision, record) = match self.find_held(failure).await {
+        let held = self.find_held(failure).await;
+        // The runtime may resolve the tag by a route of its own. Without a failed probe, its layers would then wait for this node's.
+        if held.is_ok() || cause == FailureCause::Unreachable && self.is_tag() {
+            self.service
+                .probe_after_failure(&self.repository.registry, cause);
+        }
+        let (decision, record) = match held {
             Ok(held) => held,
             Err(gap) => return self.uncovered(failure, gap).await,
         };
-        self.service
-            .probe_after_failure(&self.repository.registry, cause);
         match (record, self.target) {
             (Some(record), ResolveTarget::Manifest(Reference::Tag(tag))) if record.is_private => {
                 self.service.keep_private_tag(self.repository, tag, &record)
