@@ -276,6 +276,22 @@ pub(super) fn deleted_at_slow_registry(topology: Topology) -> History {
     drawing.into_history()
 }
 
+/// A mirror loses its route right after a pull, and its runtime then pulls a tag that a liar withholds. No node holds the layers.
+pub(super) fn new_image_after_lost_route() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let [node, ..] = [(); 3].map(|()| drawing.join(RuntimeKind::Containerd, Vec::new()));
+    let first = drawing.push_to_new_repository(Some(COMPANY), None);
+    drawing.add(AgingEvent::Lie(first.tag));
+    drawing.pull(node, first.by_tag());
+    let next = drawing.push(first.tag, None);
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(node)],
+        Disturbance::WithoutRoute,
+    ));
+    drawing.pull(node, next.by_tag());
+    drawing.into_history()
+}
+
 struct AgingDrawing {
     random: SeededRandom,
     topology: Topology,

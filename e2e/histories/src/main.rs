@@ -130,6 +130,11 @@ fn a_slow_registrys_refusal_stands() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn layers_do_not_wait_for_a_route_that_the_tag_has_lacked() -> Result<()> {
+    report::run(&history::new_image_after_lost_route())
+}
+
 /// Returns whether it has passed. A failure is printed at once.
 fn run_seed(draw: fn(u64) -> History, seed: u64) -> bool {
     let outcome = catch_unwind(|| report::run(&draw(seed)));
