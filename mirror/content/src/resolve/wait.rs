@@ -98,8 +98,12 @@ impl ResolveCall<'_> {
             self.look_up(LookupPurpose::BesideOwn, end).await;
         }
         sleep_until(end).await;
-        // A challenge, a token and a manifest can outlast the wait together, at a registry that responds to each.
+        // A challenge, a token and a manifest can outlast the wait together, at a registry that responds to each. The runtime will get
+        // its tag there.
         let is_only_slow = self.status().responded_late_at > Some(self.began_at);
+        if is_only_slow && self.is_tag() && self.upstream.clients_fall_back() {
+            return Err(RegistryFailure::new(FailureCause::Pending, false));
+        }
         if !is_only_slow && (!stops_early || end > self.began_at + timeouts::SLOW_REGISTRY) {
             self.service
                 .0
