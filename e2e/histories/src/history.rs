@@ -276,6 +276,21 @@ pub(super) fn deleted_at_slow_registry(topology: Topology) -> History {
     drawing.into_history()
 }
 
+/// A tag has moved, and the registry's challenge, token and manifest take more than 25 seconds together.
+pub(super) fn moved_at_slow_registry() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let node = drawing.join(RuntimeKind::Containerd, Vec::new());
+    let old = drawing.push_to_new_repository(Some(COMPANY), None);
+    drawing.pull(node, old.by_tag());
+    drawing.push(old.tag, Some(old.base));
+    // The mirror forgets the challenge and its token.
+    drawing.add(AgingEvent::Restart(vec![Member::Mirror(node)]));
+    let slow = OutageKind::Slow(Duration::from_secs(10));
+    drawing.add(AgingEvent::OutageBegins([slow; 2]));
+    drawing.pull(node, old.by_tag());
+    drawing.into_history()
+}
+
 /// A mirror loses its route right after a pull, and its runtime then pulls a tag that a liar withholds. No node holds the layers.
 pub(super) fn new_image_after_lost_route() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);

@@ -131,6 +131,11 @@ fn a_slow_registrys_refusal_stands() -> Result<()> {
 }
 
 #[test]
+fn a_moved_tag_arrives_if_each_response_comes_in_time() -> Result<()> {
+    report::run(&history::moved_at_slow_registry())
+}
+
+#[test]
 fn layers_do_not_wait_for_a_route_that_the_tag_has_lacked() -> Result<()> {
     report::run(&history::new_image_after_lost_route())
 }
