@@ -1,6 +1,6 @@
 //! Counts what interrupted pulls have served.
 //!
-//! A node adds each download to its totals when that ends, but a pull's bytes only when the whole pull ends. A killed node would
+//! A node reports the bytes of its downloads as they arrive, but a pull's bytes only when the whole pull ends. A killed node would
 //! therefore leave a negative saving. So the manager adds the bytes of the pull's last record. A node that was only cut off
 //! reports the whole pull later, and those bytes are then deducted from its totals.
 
@@ -92,15 +92,7 @@ fn deduct(totals: &mut [TrafficTotal], pull: &PullRecord) {
 
 /// `None` for a preheat, which serves no client. A record does not name its node's role, and clients pull from mirrors.
 fn client_pull(row: &AnyRow) -> Option<(MemberKey, PullRecord)> {
-    let mut pull = decode(row).filter(|it| it.kind == PullKind::Pull)?;
-    // The totals lack the node's unfinished downloads too, so their bytes from the registry would count as saved.
-    for layer in pull
-        .layers
-        .iter()
-        .filter(|it| it.bytes.total() < it.size_bytes)
-    {
-        pull.bytes.registry = pull.bytes.registry.saturating_sub(layer.bytes.registry);
-    }
+    let pull = decode(row).filter(|it| it.kind == PullKind::Pull)?;
     let (role, id) = (Role::Mirror, row.try_get::<String, _>("node").ok()?);
     let id = id.parse().ok()?;
     Some((MemberKey { role, id }, pull))

@@ -341,7 +341,7 @@ fn savings_count_the_bytes_that_a_registry_repeats_after_a_broken_connection() {
 }
 
 #[test]
-fn a_killed_pull_saves_nothing_and_costs_nothing() {
+fn a_killed_pull_saves_nothing_and_counts_its_unfinished_layer() {
     scene::run("answers_killed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut cluster = start(scene, &upstream, &["node-1"], |_, it| it).await?;
@@ -351,10 +351,11 @@ fn a_killed_pull_saves_nothing_and_costs_nothing() {
         let stall = InjectedFault::Stall(largest.size / 8);
         upstream.rule(InjectionRule::new(largest.digest.to_string(), stall));
         let others = image.bytes() - largest.size;
-        let has_others = |it: &Value| it["total"]["upstream_bytes"] == others;
+        let sent = others + largest.size / 8;
+        let has_sent = |it: &Value| it["total"]["upstream_bytes"].as_u64() >= Some(sent);
         let is_in_largest = |it: &Value| it[0]["total_bytes"].as_u64() > Some(others);
         let kill = async {
-            until(scene, "savings", has_others).await?;
+            until(scene, "savings", has_sent).await?;
             until(scene, "pulls", is_in_largest).await?;
             cluster.mirrors[0].kill()
         };
@@ -363,8 +364,10 @@ fn a_killed_pull_saves_nothing_and_costs_nothing() {
             killed = kill => killed?,
         }
         let savings = until(scene, "savings", |it| it["total"]["pulls"] == 1).await?;
+        let total = &savings["total"];
         ensure!(
-            has_others(&savings) && savings["items"][0]["saved_bytes"] == 0,
+            total["served_bytes"].as_u64() > Some(others)
+                && total["saved_bytes"].as_i64() <= Some(0),
             "{savings}"
         );
         Ok(())

@@ -45,20 +45,25 @@ async fn a_killed_pull_counts_once_with_what_its_client_got() {
         let (mut writer, history) = manager(&test_db.open().await);
         let (mut other, _) = manager(&test_db.open().await);
         let (mut report, now) = (running(1, PullKind::Pull, 3, 3), now_ms());
-        // Half of a fourth layer has passed through, and is not in the node's totals.
+        // Half of a fourth layer has passed through.
         let (pull, half) = (
             &mut report.1.running[0],
             SourceBytes::of(ByteSource::Registry, MIB / 2),
         );
         pull.layers[3].bytes = half;
         pull.bytes += half;
+        report.1.traffic[0].fetched += half;
         writer.store(&[report], now).await.unwrap();
         for silent in [RUNNING_EXPIRY_MS, 2 * RUNNING_EXPIRY_MS] {
             writer.store(&[], now + silent).await.unwrap();
             other.store(&[], now + silent).await.unwrap();
             assert_eq!(counted(&history).await, [1, 3, 3]);
         }
-        assert_eq!(savings(&history).await.items[0].sums.saved_bytes, 0);
+        let sums = savings(&history).await.items[0].sums;
+        assert_eq!(
+            (sums.served_bytes, sums.saved_bytes),
+            (3 * MIB + MIB / 2, 0)
+        );
     }
 }
 

@@ -4,8 +4,8 @@
 //! pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the metrics and the manager.
 //!
 //! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. The
-//! totals grow when a pull or a download ends. All of this is in memory, so a node that stops loses what it could not
-//! report.
+//! totals grow when a pull or a download ends, and before each report by what running downloads have fetched. All of this is
+//! in memory, so a node that stops loses what it could not report.
 
 mod grouping;
 mod meter;
@@ -234,6 +234,7 @@ impl PullRecorder {
 
 impl PullsSource for PullRecorder {
     fn take_report(&self) -> PullsReport {
+        self.add_running_downloads();
         let mut state = self.0.state.lock();
         let (traffic, problems) = state.unreported_totals.take(MAX_TOTALS);
         let running = self.running(&state);

@@ -56,6 +56,8 @@ struct DownloadMeterState {
     earlier_waits: NamedWaits,
     bytes: SourceBytes,
     sent_by_registry: u64,
+    /// The fetched and the preheated bytes that are in the node's totals.
+    counted: [SourceBytes; 2],
     peers: PeerBytes,
     /// Concurrent pass-throughs of one content share a meter.
     users: usize,
@@ -65,7 +67,7 @@ struct DownloadMeterState {
     ended_at: Option<u64>,
 }
 
-/// Keeps a meter running. When the last one is dropped, the bytes are added to the node's totals.
+/// Keeps a meter running. When the last one is dropped, the remaining bytes are added to the node's totals.
 #[derive(Debug)]
 struct MeteredDownload {
     meter: Arc<DownloadMeter>,
@@ -130,19 +132,27 @@ impl PullRecorder {
         for meter in latest.filter(|meter| meter.began_at >= since) {
             let mut state = meter.state.lock();
             if !std::mem::replace(&mut state.is_preheat, true) && state.ended_at.is_some() {
-                ended.push((meter.clone(), state.fetched()));
+                ended.push(meter.clone());
             }
         }
         drop(meters);
-        for (meter, bytes) in ended {
-            self.add_download(&meter, SourceBytes::default(), bytes);
-        }
+        ended.iter().for_each(|meter| self.add_download(meter));
         content
     }
 
-    fn add_download(&self, meter: &DownloadMeter, fetched: SourceBytes, preheated: SourceBytes) {
+    /// Adds what running downloads have fetched so far to the totals, since a killed node never ends them.
+    pub(crate) fn add_running_downloads(&self) {
+        let meters = self.0.meters.lock();
+        let all = meters.by_content.values();
+        let running = Vec::from_iter(all.filter(|it| it.state.lock().users > 0).cloned());
+        drop(meters);
+        running.iter().for_each(|meter| self.add_download(meter));
+    }
+
+    fn add_download(&self, meter: &DownloadMeter) {
         let name = meter.repository.clone().map(|name| (name, meter.key.1));
-        let [fetched, preheated] = [fetched, preheated].map(|it| SourceBytes { store: 0, ..it });
+        let uncounted = meter.state.lock().take_uncounted();
+        let [fetched, preheated] = uncounted.map(|it| SourceBytes { store: 0, ..it });
         self.0.metrics.preheated(preheated);
         let mut state = self.0.state.lock();
         state.add_to_totals(|totals, hour| {
@@ -178,14 +188,11 @@ impl ObservedDownload for MeteredDownload {
         if self.has_ended.swap(true, Ordering::Relaxed) {
             return;
         }
-        let Some((bytes, preheated)) = self.recorder.0.meters.lock().release(&self.meter) else {
+        let Some(discarded) = self.recorder.0.meters.lock().release(&self.meter) else {
             return;
         };
-        let discarded = bytes
-            .registry
-            .saturating_sub(self.meter.state.lock().bytes.registry);
         self.recorder.0.metrics.discarded(discarded);
-        self.recorder.add_download(&self.meter, bytes, preheated);
+        self.recorder.add_download(&self.meter);
     }
 
     fn received(&self, source: ByteSource, bytes: u64) {
@@ -220,8 +227,8 @@ impl Drop for MeteredDownload {
 }
 
 impl RecentMeters {
-    /// Returns the meter's bytes and their preheated part if its last user has left.
-    fn release(&mut self, meter: &Arc<DownloadMeter>) -> Option<(SourceBytes, SourceBytes)> {
+    /// Returns the registry's bytes that the download has discarded, if the meter's last user has left.
+    fn release(&mut self, meter: &Arc<DownloadMeter>) -> Option<u64> {
         let mut state = meter.state.lock();
         state.users -= 1;
         if state.users > 0 {
@@ -236,12 +243,23 @@ impl RecentMeters {
         {
             self.by_content.remove(&oldest.key);
         }
-        let preheated = state.is_preheat.then_some(state.fetched());
-        Some((state.fetched(), preheated.unwrap_or_default()))
+        Some(state.sent_by_registry.saturating_sub(state.bytes.registry))
     }
 }
 
 impl DownloadMeterState {
+    /// The fetched and the preheated bytes since the last call.
+    fn take_uncounted(&mut self) -> [SourceBytes; 2] {
+        let fetched = self.fetched();
+        let preheated = if self.is_preheat {
+            fetched
+        } else {
+            SourceBytes::default()
+        };
+        let before = std::mem::replace(&mut self.counted, [fetched, preheated]);
+        [fetched.since(&before[0]), preheated.since(&before[1])]
+    }
+
     /// What the download has cost, which may be more than it has kept.
     fn fetched(&self) -> SourceBytes {
         SourceBytes {
@@ -271,9 +289,33 @@ impl DownloadMeter {
 
 #[cfg(test)]
 mod tests {
+    use darner_service::directory::pulls::PullsSource as _;
     use darner_service::metrics::MetricsRegistry;
 
     use super::*;
+
+    #[test]
+    fn each_report_has_the_new_bytes_of_a_running_download() {
+        let recorder = PullRecorder::new(&MetricsRegistry::default());
+        let reported = || {
+            let traffic = recorder.take_report().traffic;
+            Vec::from_iter(
+                traffic
+                    .iter()
+                    .map(|it| [it.fetched.registry, it.preheated.registry]),
+            )
+        };
+        let digest = Digest::sha256(b"a");
+        let download = recorder.begin_download(digest, true, None);
+        download.registry_sent(7);
+        assert_eq!(reported(), [[7, 0]]);
+        assert!(reported().is_empty());
+        let _preheat = recorder.preheat([(digest, true)].into(), Duration::from_secs(3600));
+        download.registry_sent(9);
+        download.received(ByteSource::Registry, 16);
+        drop(download);
+        assert_eq!(reported(), [[9, 16]]);
+    }
 
     #[test]
     fn a_download_counts_as_preheated_once_and_only_within_its_job() {
