@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use darner_api::jobs::{Job, JobPhase, JobSummary};
 use darner_api::members::NodePresence;
+use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
@@ -189,15 +190,14 @@ impl Jobs {
         self.shared.pins.lock().pins_of(key)
     }
 
-    /// Repeats the orders of all pins for a node that may have lost images.
-    pub fn repeat_pins(&self, key: &MemberKey) {
-        self.shared.pins.lock().forget(key);
+    /// Repeats a node's orders for the pinned images that have the `removed` manifest.
+    pub fn repeat_pins_of(&self, key: &MemberKey, removed: Digest) {
+        self.shared.pins.lock().forget_image(now_ms(), key, removed);
     }
 
     /// A node that registers may have restarted, or lost its store.
     pub fn registered(&self, key: &MemberKey) {
-        self.repeat_pins(key);
-
+        self.shared.pins.lock().forget(key);
         self.shared.tag_checks.lock().heard(now_ms(), key.role);
     }
 

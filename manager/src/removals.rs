@@ -164,10 +164,17 @@ impl Removals {
         }
     }
 
-    /// Whether a node that has carried out the removals up to `done` has removed anything since its last keep-alive.
-    pub fn is_news(&self, key: &MemberKey, done: u64) -> bool {
+    /// What a node that has carried out the removals up to `done` has removed since its last keep-alive.
+    pub fn newly_removed(&self, key: &MemberKey, done: u64) -> Vec<Digest> {
         let board = self.shared.board.lock();
-        board.done.get(key).is_some_and(|before| *before < done)
+        let Some(&before) = board.done.get(key).filter(|before| **before < done) else {
+            return Vec::new();
+        };
+        let new = board
+            .active
+            .iter()
+            .filter(|it| before < it.number && it.number <= done);
+        new.map(|removal| removal.key).collect()
     }
 
     /// Creates a removal for every node.

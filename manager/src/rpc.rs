@@ -174,8 +174,8 @@ impl Manager for ManagerService {
                 .counters
                 .report_shortcomings(key.clone(), shortcomings);
         }
-        if self.api.removals.is_news(&key, request.removed) {
-            self.api.jobs.repeat_pins(&key);
+        for removed in self.api.removals.newly_removed(&key, request.removed) {
+            self.api.jobs.repeat_pins_of(&key, removed);
         }
         let removals = if known {
             self.api.removals.keep_alive(&key, request.removed)

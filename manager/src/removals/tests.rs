@@ -52,9 +52,12 @@ async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
             .map(|one| one.number)
             .collect();
         assert_eq!(pending, [first.number, second.number]);
-        assert!(removals.is_news(&node("a"), first.number));
+        assert_eq!(
+            removals.newly_removed(&node("a"), first.number),
+            [first.key]
+        );
         let pending = removals.keep_alive(&node("a"), first.number);
-        assert!(!removals.is_news(&node("a"), first.number));
+        assert_eq!(removals.newly_removed(&node("a"), first.number), []);
 
         assert_eq!(pending[0].key, request("y").key);
         assert!(removals.keep_alive(&node("a"), second.number).is_empty());

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use darner_api::jobs::{ItemState, JobItem, UnpackStage};
+use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::Reference;
 use darner_proto::preheat::{Order, OrderId, OrderReport};
@@ -66,6 +67,8 @@ struct PinnedImage {
     found: Option<String>,
     /// What it had after its last successful run.
     digest: Option<String>,
+    /// The manifest for the node's platform. A removal names either this or the index.
+    platform_manifest: Option<Digest>,
     /// This run only checks the tag.
     is_check: bool,
     /// The start of the last run that was no check.
@@ -87,6 +90,27 @@ impl PinBoard {
     pub(crate) fn forget(&mut self, node: &MemberKey) {
         for pin in self.pins.values_mut() {
             pin.nodes.remove(node);
+        }
+    }
+
+    pub(crate) fn forget_image(&mut self, now: u64, node: &MemberKey, manifest: Digest) {
+        let digest = Some(manifest.to_string());
+        for pin in self.pins.values_mut() {
+            for image in pin
+                .nodes
+                .get_mut(node)
+                .into_iter()
+                .flat_map(|it| &mut it.images)
+            {
+                if [&image.found, &image.digest].contains(&&digest)
+                    || image.platform_manifest == Some(manifest)
+                {
+                    let item =
+                        pin.request
+                            .item(image.item.image, node.id.to_string(), image.item.seed);
+                    *image = PinnedImage::new(now, item);
+                }
+            }
         }
     }
 
@@ -257,6 +281,10 @@ impl BoardPin {
             return;
         };
         image.found = report.progress.manifest.map(|digest| digest.to_string());
+        image.platform_manifest = report
+            .progress
+            .platform_manifest
+            .or(image.platform_manifest);
         unpack::node_reported(&mut image.item, now, report, without);
         let is_unchanged = image.found.is_some() && image.found == image.digest;
         if image.is_check && is_unchanged && image.item.is_with_kubelet() {
@@ -276,6 +304,7 @@ impl PinnedImage {
             previous: None,
             found: None,
             digest: None,
+            platform_manifest: None,
             is_check: false,
             refreshed_ms: now,
             ended_ms: now,

@@ -45,7 +45,8 @@ impl PinnedCluster {
                 if self.is_private {
                     report.outcome = refused()
                 } else {
-                    report.progress.manifest = Some(self.pushed)
+                    report.progress.manifest = Some(self.pushed);
+                    report.progress.platform_manifest = Some(Digest::sha256(b"amd64"));
                 }
                 assert_eq!(
                     self.board.keep_alive(now, &node, |_| true, vec![report]),
@@ -91,6 +92,22 @@ fn one_node_checks_a_tag_and_all_follow_it() {
         assert_eq!(cluster.round(2 * REFRESH_MS, 4), (4, 4));
         cluster.board.forget_absent(2 * REFRESH_MS + ABSENT_MS);
         assert_eq!(cluster.board.items("pin1").count(), 0);
+    }
+}
+
+#[test]
+fn a_node_loads_a_pinned_image_again_only_after_the_removal_of_that_image() {
+    let mut cluster = PinnedCluster::new(false);
+    assert_eq!(cluster.round(0, 2), (2, 2));
+    for (now, removed, orders) in [(1000, "unrelated", 0), (2000, "one", 1), (3000, "amd64", 1)] {
+        let (node, removed) = (key(Role::Mirror, "m1"), Digest::sha256(removed.as_bytes()));
+        cluster.board.forget_image(now, &node, removed);
+        let items = cluster.board.items("pin1");
+        assert_eq!(
+            items.filter(|it| it.state != ItemState::Done).count(),
+            orders
+        );
+        assert_eq!(cluster.round(now, 2).0, orders);
     }
 }
 
