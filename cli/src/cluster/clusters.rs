@@ -42,7 +42,7 @@ pub(crate) enum ClusterSubcommand {
     Limit(rules::ClusterLimitArgs),
     /// Block images and layers, so that no node serves them
     Block(rules::ClusterBlockArgs),
-    /// Show the settings of a registry; with options, replace all of them
+    /// Show the settings of a registry; with options, change only those
     Registry(Box<rules::ClusterRegistryArgs>),
     /// Remove a cluster; its hosts move to the next one that they match. `default` stays, without settings
     #[command(visible_alias = "rm", alias = "delete")]

@@ -80,7 +80,7 @@ pub(crate) struct ClusterRegistryArgs {
     registry: String,
     #[command(flatten)]
     settings: RegistryFlags,
-    /// Add it with default settings, which is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
+    /// Reset the settings that are not given; alone, that is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
     #[arg(long)]
     defaults: bool,
     /// Remove its settings
@@ -148,11 +148,32 @@ impl ClusterRegistryArgs {
         let password = user.map(|_| read_password("Password")).transpose()?;
         let edited = edit(api, &self.name, |stored, cluster| {
             let mut upstreams = registries(stored);
-            upstreams.retain(|known| !self.is_about(known));
-            upstreams.extend(rule.map(WithJson::of));
+            let known = upstreams.iter_mut().find(|known| self.is_about(known));
+            // The stored password belongs to the stored spelling of the name.
+            let registry = known
+                .as_ref()
+                .map_or(&self.registry, |it| &it.registry)
+                .clone();
+            match (
+                rule.map(|rule| RegistryRule {
+                    registry: registry.clone(),
+                    ..rule
+                }),
+                known,
+            ) {
+                (None, _) => upstreams.retain(|known| !self.is_about(known)),
+                (Some(rule), None) => upstreams.push(WithJson::of(rule)),
+                (Some(rule), Some(known)) if self.defaults => *known = WithJson::of(rule),
+                (Some(rule), Some(known)) => {
+                    // A rule's JSON has only the settings that are given.
+                    for (key, value) in json!(rule).as_object().into_iter().flatten() {
+                        known.json[key] = value.clone();
+                    }
+                }
+            }
             set_field(cluster, "/rules/upstreams", json!(upstreams));
             if let Some(password) = password.filter(|password| !password.reveal().is_empty()) {
-                cluster["passwords"] = json!({ &self.registry: password.reveal() });
+                cluster["passwords"] = json!({ registry: password.reveal() });
             }
         });
         print(api, &edited.await?);
@@ -178,12 +199,10 @@ impl ClusterRegistryArgs {
         Ok(())
     }
 
-    /// The rule to set; `None` if only the registry's name was given.
+    /// The given settings, without the registry's name; `None` if only that name was given.
     fn rule(&self) -> Result<Option<RegistryRule>, ClientError> {
-        let mut rule = self.settings.rule()?;
-        let has_settings = rule != RegistryRule::default();
-        rule.registry.clone_from(&self.registry);
-        Ok((self.defaults || has_settings).then_some(rule))
+        let rule = self.settings.rule()?;
+        Ok((self.defaults || rule != RegistryRule::default()).then_some(rule))
     }
 }
 

@@ -121,6 +121,21 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         let printed = run_json(scene, &["cluster", "registry", "default", NAME])?;
         ensure!(printed[0] == *rule, "{printed}");
         ensure!(run_json(scene, &["cluster", "show", "default"])? == cluster_json);
+        // A flag changes only its own setting, unless `--defaults` resets the others.
+        let change = |flags: &[&str]| {
+            let command = [&["cluster", "registry", "default", "quay.io"], flags].concat();
+            run_json(scene, &command).map(|it| it["rules"]["upstreams"][1].clone())
+        };
+        change(&["--keep-private-on-node"])?;
+        ensure!(change(&["--tag-ttl", "0s"])?["keep_private_on_node"] == true);
+        ensure!(change(&["--defaults"])? == serde_json::json!({ "registry": "quay.io" }));
+        let changed = run_json(
+            scene,
+            &["cluster", "registry", "default", NAME, "--tag-ttl", "40s"],
+        )?;
+        let mut expected = rule.clone();
+        expected["tag_ttl_seconds"] = 40.into();
+        ensure!(changed["rules"]["upstreams"][0] == expected, "{changed}");
         for process in cluster
             .mirrors
             .iter()
