@@ -82,6 +82,12 @@ impl PinArgs {
     }
 }
 
+fn warn(pin: &ImagePin) {
+    if let Some(why) = &pin.why {
+        say(format_args!("warning: {}", cells::printable(why)));
+    }
+}
+
 impl PinSubcommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         match self {
@@ -94,6 +100,7 @@ impl PinSubcommand {
                     let items = pin.parts("/items", pin.items.as_deref().unwrap_or_default());
                     print_items(items, &names, &pin.digests);
                 });
+                warn(&pin);
                 if let Some(nodes) = &pin.unconfirmed {
                     say(format_args!("unconfirmed: {nodes}"));
                 }
@@ -107,6 +114,7 @@ impl PinSubcommand {
                 };
                 let pin: WithJson<ImagePin> = api.create(&PINS, &body).await?;
                 api.output.bare(&pin, &pin.name);
+                warn(&pin);
             }
             Self::Replace(args) => {
                 let body = args.body()?;
@@ -114,6 +122,7 @@ impl PinSubcommand {
                     .update(&PINS, &args.pin.name, Method::PUT, |_| body)
                     .await?;
                 api.output.bare(&pin, &pin.name);
+                warn(&pin);
             }
         }
         Ok(())

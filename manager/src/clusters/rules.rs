@@ -19,7 +19,7 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
     let mut upstreams = Vec::with_capacity(rules.upstreams.len());
     for rule in &rules.upstreams {
         check(rule)?;
-        upstreams.push(upstream(rule, passwords)?);
+        upstreams.push(upstream(rule, passwords));
     }
     let has_user = |registry: &str| {
         let mut rules = rules.upstreams.iter();
@@ -34,11 +34,21 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
         };
         return Err(Invalid::new("passwords", why));
     }
-    Rules::try_from(wire::Rules {
+    let compiled = Rules::try_from(wire::Rules {
         upstreams,
         limits: Some(limits(&rules.limits)?),
         blocked: rules.blocked.clone(),
-    })
+    })?;
+    // Last, since a mistyped URL also drops the stored password.
+    let lacks_password =
+        |it: &&RegistryRule| it.username.is_some() && passwords.get(&it.registry).is_none();
+    if let Some(RegistryRule { registry, .. }) = rules.upstreams.iter().find(lacks_password) {
+        let why = format!(
+            "of {registry} has no password: give both, also after a change of the URL or token service"
+        );
+        return Err(Invalid::new("username", why));
+    }
+    Ok(compiled)
 }
 
 /// The rules that have no effect, each with the reason. Stored rules may have some.
@@ -92,25 +102,15 @@ fn check(rule: &RegistryRule) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn upstream(
-    rule: &RegistryRule,
-    passwords: &RegistryPasswords,
-) -> Result<wire::UpstreamRule, Invalid> {
+fn upstream(rule: &RegistryRule, passwords: &RegistryPasswords) -> wire::UpstreamRule {
     let ms = |seconds: u32| u64::from(seconds) * 1000;
     let login = |username: &String| {
-        let password = passwords.get(&rule.registry).ok_or_else(|| {
-            let why = format!(
-                "of {} has no password: give it in `passwords`, also after a change of url, token_service or username",
-                rule.registry
-            );
-            Invalid::new("username", why)
-        })?;
-        Ok(wire::Login {
+        Some(wire::Login {
             username: username.clone(),
-            password: password.reveal().to_owned(),
+            password: passwords.get(&rule.registry)?.reveal().to_owned(),
         })
     };
-    Ok(wire::UpstreamRule {
+    wire::UpstreamRule {
         registry: rule.registry.clone(),
         url: rule.url.clone().unwrap_or_default(),
         token_service: rule.token_service.clone().unwrap_or_default(),
@@ -120,9 +120,9 @@ fn upstream(
         tag_stale_ms: rule.tag_stale_seconds.map(ms),
         keep_removed_ms: rule.keep_removed_seconds.map(ms),
         max_connections: rule.max_connections.unwrap_or(0),
-        login: rule.username.as_ref().map(login).transpose()?,
+        login: rule.username.as_ref().and_then(login),
         keep_private_on_node: rule.keep_private_on_node,
-    })
+    }
 }
 
 fn limits(limits: &NodeLimits) -> Result<wire::LimitRules, Invalid> {
@@ -195,9 +195,8 @@ mod tests {
     #[test]
     fn each_setting_has_its_key_in_the_api_and_reaches_the_nodes() {
         let passwords = given(r#"{"r.example": "secret"}"#);
-        let for_nodes = |rule: serde_json::Value| {
-            upstream(&serde_json::from_value(rule).unwrap(), &passwords).unwrap()
-        };
+        let for_nodes =
+            |rule: serde_json::Value| upstream(&serde_json::from_value(rule).unwrap(), &passwords);
         let plain = for_nodes(json!({ "name": "r.example" }));
         for setting in REGISTRY_SETTINGS {
             let value = match (setting.value)(&mut RegistryRule::default()) {
@@ -226,7 +225,13 @@ mod tests {
         let mut rules = registry(|_| {});
         rules.upstreams[0].ca = Some(broken.into());
         assert!(refused(&rules, "{}").starts_with("ca"));
-        assert!(of(|rule| rule.username = Some("ann".into())).contains("passwords"));
+        assert!(
+            of(|rule| rule.username = Some("ann".into())).contains("has no password: give both")
+        );
+        let mistyped = of(|rule| {
+            (rule.url, rule.username) = (Some("htps://r.example".into()), Some("ann".into()))
+        });
+        assert!(mistyped.starts_with("url"), "{mistyped}");
         assert!(refused(&registry(|_| {}), r#"{"r.example": "a"}"#).contains("r.example"));
         assert!(!refused(&registry(|_| {}), r#"{"canary": "r.example"}"#).contains("canary"));
         assert!(!of(|rule| rule.url = Some("ann:canary@r.example".into())).contains("canary"));

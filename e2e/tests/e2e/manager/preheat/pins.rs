@@ -53,6 +53,19 @@ fn a_pin_reaches_late_nodes_follows_its_tag_and_is_evicted_last() {
         let list = format!("\u{feff}# tools\r\n{NAME}/team/tool\r\n");
         let created = run_darner(scene, &["pin", "create", "tool", "--from", "-"], &list)?;
         ensure!(created.status.success(), "{created:?}");
+        let base = format!("{NAME}/team/base");
+        for command in [
+            &["pin", "create", "gpu", &base, "--to", "gpu=true"][..],
+            &["pin", "show", "gpu"],
+        ] {
+            let warned = run_darner(scene, command, "")?;
+            let warning = String::from_utf8_lossy(&warned.stderr);
+            ensure!(
+                warning.contains("no node has the label gpu=true"),
+                "{warned:?}"
+            );
+        }
+        run_darner(scene, &["pin", "remove", "gpu"], "")?;
 
         let settings = mirror_settings(scene, &upstream, "late")?
             .set("node.labels", "gpu = 'yes'".parse::<toml::Table>()?)
