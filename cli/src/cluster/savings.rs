@@ -19,9 +19,7 @@ const REPOSITORIES: CliTable<RepositorySavings> = CliTable {
     id: |it| it.name.clone(),
     columns: &[
         column("IMAGE", Shorten, |it| it.name.clone()),
-        column("SAVED", Keep, |it| {
-            signed_size_text(it.sums.without_preheats().saved_bytes)
-        }),
+        column("SAVED", Keep, |it| signed_size_text(it.sums.saved_bytes)),
         column("PULLS", Omit, |it| it.sums.pulls.to_string()),
         column("TO CLIENTS", Omit, |it| cells::bytes(it.sums.served_bytes)),
         column("UPSTREAM", Omit, |it| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, RunningVersion, Severity};
 use darner_api::pulls::totals::{BypassList, Savings, TrafficSums};
-use darner_api::pulls::views::{count_text, size_text};
+use darner_api::pulls::views::{count_text, size_text, utc_text};
 use darner_mirror::frontends::diagnosis::{DESCRIPTION_PATH, MirrorDescription};
 use darner_proto::imports::{COPIES_PATH, CountedImports};
 use serde::Serialize;
@@ -77,11 +77,11 @@ const STATUS: CliTable<ClusterStatus> = CliTable {
         column("SEEDS", Keep, |it| it.overview.seeds.to_string()),
         column("SCHEDULERS", Keep, |it| it.overview.schedulers.to_string()),
         column("SAVED", Keep, |it| match it.savings {
-            Some(_) => size_text(it.sums.without_preheats().saved_or_zero()),
+            Some(_) => size_text(it.sums.saved_or_zero()),
             None => "-".to_owned(),
         }),
         column("HIT RATIO", Keep, |it| {
-            hit_ratio(it.sums.without_preheats()).unwrap_or_default()
+            hit_ratio(it.sums).unwrap_or_default()
         }),
         column("DISK SHARED", Keep, |it| {
             cells::bytes(it.overview.shared_bytes)
@@ -206,6 +206,7 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     // These need the database, whose failure the overview reports.
     let savings = api.client.get::<Savings>("/api/v1/savings?limit=1").await;
     let sums = savings.as_ref().map(|it| it.total).unwrap_or_default();
+    let since = savings.as_ref().ok().map(|it| utc_text(it.since_ms));
     let bypasses = api.client.get("/api/v1/bypasses?limit=5").await;
     let status = ClusterStatus {
         overview,
@@ -220,6 +221,9 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     if api.output.is_text() {
         if let Some(line) = versions(overview) {
             print_line(&line);
+        }
+        if let Some(since) = since {
+            print_line(&format!("saved and hit ratio: since {since} UTC"));
         }
         if let Some(preheats) = sums.preheats_text() {
             print_line(&format!("preheats, counted apart: {preheats}"));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::members::counted_nodes;
 use crate::sites::SiteSums;
 
-/// An overview of the cluster. Its sums cover the last week, and its bytes are those of the savings.
+/// An overview of the cluster. Its sums begin at `since_ms`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Overview {
@@ -36,8 +36,8 @@ pub struct Overview {
     pub unscheduled: Vec<String>,
     /// Nodes that have reported their counters to this manager.
     pub reporting: usize,
-    /// The start of the sums, Unix time in ms: the first hour with traffic in the last week. While the database fails, it is
-    /// the present, and the sums are 0.
+    /// The start of the sums, Unix time in ms: a week ago, or when the manager began to count. While the database fails,
+    /// it is the present, and the sums are 0.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub since_ms: u64,
@@ -53,7 +53,7 @@ pub struct Overview {
     pub upstream_requests: u64,
     /// Bytes of layers and files received from registries.
     pub upstream_bytes: u64,
-    /// Bytes that clients got, less those read from registries; at least 0.
+    /// Bytes that clients got, less those read from registries for pulls; at least 0.
     pub saved_bytes: u64,
     /// The part that was saved, 0 to 1; null before anything was served.
     pub hit_ratio: Option<f64>,

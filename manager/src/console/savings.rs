@@ -81,7 +81,7 @@ fn repository_table() -> ConsoleTable<'static, RepositorySavings> {
     let name = |it: &RepositorySavings| {
         html! { @if it.name.is_empty() { "Files and others" } @else { a href=(link("/pulls", "name", &it.name)) { (text::breakable(&it.name)) } } }
     };
-    let saved = |it: &RepositorySavings| it.sums.without_preheats().saved_bytes;
+    let saved = |it: &RepositorySavings| it.sums.saved_bytes;
     ConsoleTable::<RepositorySavings>::new("Images and models that saved most")
         .column("Image", name)
         .sorted(|it| it.name.clone())

@@ -93,7 +93,7 @@ pub(super) fn breakable(name: &str) -> Markup {
 /// The note that names the period of a page's traffic.
 pub(super) fn traffic_period(since_ms: u64) -> Markup {
     let since = darner_api::pulls::views::utc_text(since_ms);
-    html! { p.note { "Traffic since " (since) " UTC. " a href="/savings" { "Savings" } " has the same bytes for any period." } }
+    html! { p.note { "Traffic since " (since) " UTC. " a href="/savings" { "Savings" } " has other periods." } }
 }
 
 /// A digest shortened to the first characters.

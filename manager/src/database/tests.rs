@@ -371,6 +371,7 @@ async fn a_database_of_0_4_0_gets_the_additions_and_can_be_rolled_back() {
         for sql in [
             "DROP TABLE pod_wait",
             "DROP TABLE traffic_total",
+            "DROP TABLE traffic_start",
             "DROP TABLE interrupted_pull",
             "DROP TABLE _darner_additions",
         ] {

@@ -139,7 +139,7 @@ pub(crate) struct FailingReads {
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Upstreams))]
 pub(crate) struct UpstreamList {
-    /// The start of the sums, Unix time in ms: the first hour with traffic in the last week.
+    /// The start of the sums, Unix time in ms: a week ago, or when the manager began to count.
     pub(crate) since_ms: u64,
     /// The registries by name.
     pub(crate) items: Vec<UpstreamInfo>,
@@ -159,7 +159,7 @@ pub(crate) struct NodeDetails {
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Counted))]
 pub(crate) struct NodeCounters {
-    /// The start of the sums, Unix time in ms: the first day (UTC) with traffic in the last week.
+    /// The start of the sums, Unix time in ms: the start of the day (UTC) a week ago, or when the manager began to count.
     pub(crate) since_ms: u64,
     /// Bytes of layers and files sent to clients.
     pub(crate) served_bytes: ServedBytes,
@@ -262,7 +262,8 @@ pub(crate) async fn node(api: &Api, _: Viewer, id: String) -> Result<NodeDetails
 async fn build_overview(api: &Api, visibility: Visibility) -> Overview {
     let week = api.pulls.week(TrafficScope::Registries).await;
     let totals = week.total();
-    let saving = TrafficSums::of_bytes(totals.served.total(), totals.upstream_bytes);
+    let saving = TrafficSums::of_bytes(totals.served.total(), totals.upstream_bytes)
+        .with_preheats(0, totals.preheat_upstream);
     let jobs_running = api.jobs.running();
     let (version, [mirrors, seeds, schedulers], unscheduled) =
         api.members.with_state(|membership| {

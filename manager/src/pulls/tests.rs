@@ -576,7 +576,7 @@ async fn preheats_are_summed_apart_also_beyond_the_limit_of_names() {
             summary.contains("3.0 GiB to nodes and read 1.0 GiB"),
             "{summary}"
         );
-        assert_eq!(total.saved_bytes >> 20, 6 - 1024);
+        assert_eq!(total.saved_bytes >> 20, 6);
         assert_eq!(items[0].sums.preheated_bytes, 0);
         assert_eq!(items[1].sums.preheated_bytes, 6 * MIB);
         assert_eq!(others.preheated_bytes, (PREHEATS - 9) * 6 * MIB);

@@ -191,7 +191,7 @@ pub(super) async fn by_name(
 ) -> Result<Vec<NamedTotal>, sqlx::Error> {
     let sql = format!(
         "SELECT CAST(0 AS BIGINT), name, MAX(private), {SUMS} GROUP BY name HAVING MAX(private) <= $5
-        ORDER BY SUM(served_bytes) - SUM(upstream_bytes) DESC, name LIMIT $6"
+        ORDER BY SUM(served_bytes) - SUM(upstream_bytes) + COALESCE(SUM(preheat_upstream), 0) DESC, name LIMIT $6"
     );
     let mut values = period_values(kind, period);
     values.push(i64::from(visibility == Visibility::All).into());

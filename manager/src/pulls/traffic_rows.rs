@@ -22,14 +22,14 @@ use crate::membership::MemberKey;
 pub(crate) const FILE_HOSTS: &str = "files";
 /// The default period of the savings.
 const WEEK_HOURS: u64 = 7 * DAY_HOURS;
-const MINUTE_MS: u64 = 60_000;
 /// In the order of [`TrafficCounts::columns`].
-const COLUMNS: [&str; 10] = [
+const COLUMNS: [&str; 11] = [
     "served_store",
     "served_peer",
     "served_seed",
     "served_upstream",
     "upstream_bytes",
+    "preheat_upstream",
     "uploaded_bytes",
     "requests",
     "errors",
@@ -42,6 +42,8 @@ pub(crate) struct TrafficCounts {
     /// Bytes sent to clients.
     pub(crate) served: BytesBySource,
     pub(crate) upstream_bytes: u64,
+    /// The part of `upstream_bytes` that was read for preheats and pins.
+    pub(crate) preheat_upstream: u64,
     /// Bytes sent to other nodes.
     pub(crate) uploaded_bytes: u64,
     /// Requests of clients.
@@ -65,7 +67,7 @@ pub(crate) enum TrafficScope<'a> {
 
 #[derive(Debug)]
 pub(crate) struct WeekTraffic {
-    /// The start of the first row in the week, or else of the present minute. Unix time in ms.
+    /// The start of the week, or of the count if that is later. Unix time in ms.
     pub(crate) since_ms: u64,
     pub(crate) by_name: BTreeMap<String, TrafficCounts>,
 }
@@ -78,6 +80,7 @@ impl TrafficCounts {
             &mut self.served.seed,
             &mut self.served.upstream,
             &mut self.upstream_bytes,
+            &mut self.preheat_upstream,
             &mut self.uploaded_bytes,
             &mut self.requests,
             &mut self.errors,
@@ -115,6 +118,7 @@ impl NewTraffic {
                 upstream: served.registry.saturating_add(served.patch),
             },
             upstream_bytes: total.fetched.registry,
+            preheat_upstream: total.preheated.registry,
             ..TrafficCounts::default()
         };
         let registry = repository.map_or(FILE_HOSTS, |it| it.registry.as_str());
@@ -137,9 +141,9 @@ impl TrafficScope<'_> {
 }
 
 impl WeekTraffic {
-    pub(super) fn empty(now_ms: u64) -> Self {
+    pub(super) fn empty(since_ms: u64) -> Self {
         Self {
-            since_ms: now_ms - now_ms % MINUTE_MS,
+            since_ms,
             by_name: BTreeMap::new(),
         }
     }
@@ -227,15 +231,17 @@ pub(super) async fn week(
     }
     let sums = COLUMNS.map(|column| format!("CAST(SUM({column}) AS BIGINT)"));
     let sql = format!(
-        "SELECT name, MIN(first_hour), {} FROM traffic_total WHERE kind = $1 AND first_hour >= $2 {name} GROUP BY name",
+        "SELECT name, {} FROM traffic_total WHERE kind = $1 AND first_hour >= $2 {name} GROUP BY name",
         sums.join(", ")
     );
-    let mut week = WeekTraffic::empty(now_ms);
+    let mut week = WeekTraffic::empty(first_hour * HOUR_MS);
+    for row in fetch(connection, "SELECT since_ms FROM traffic_start", Vec::new()).await? {
+        week.since_ms = week.since_ms.max(row.try_get::<i64, _>(0)?.unsigned_abs());
+    }
     for row in fetch(connection, sql, values).await? {
         let number = |at: usize| row.try_get(at).map(i64::unsigned_abs);
-        week.since_ms = week.since_ms.min(number(1)? * HOUR_MS);
         let counts = week.by_name.entry(row.try_get(0)?).or_default();
-        for (at, count) in (2..).zip(counts.columns()) {
+        for (at, count) in (1..).zip(counts.columns()) {
             *count = number(at)?;
         }
     }

@@ -130,9 +130,15 @@ fn a_preheat_reaches_named_nodes_and_leaves_the_saving_of_pulls_as_it_was() {
             (total["preheated_bytes"].as_u64()? >= 3 * image.bytes()).then_some(total)
         });
         let total = total.await?;
-        ensure!(total["saved_bytes"].as_i64() < Some(0), "{total}");
+        ensure!(total["saved_bytes"].as_i64() > Some(0), "{total}");
         prints(scene, "savings", 0, &["(66.7 %)", "preheats brought"]).await?;
-        prints(scene, "status", 0, &["66.7 %", "preheats, counted apart"]).await
+        prints(
+            scene,
+            "status",
+            0,
+            &["66.7 %", "hit ratio: since", "preheats, counted apart"],
+        )
+        .await
     });
 }
 

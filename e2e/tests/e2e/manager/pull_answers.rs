@@ -275,8 +275,9 @@ fn savings_match_the_registry_s_own_count_and_survive_a_crash_of_the_manager() {
         let savings = until(scene, "savings", is_complete).await?;
         // The registry has sent more only if a node cancelled a read.
         let counted = savings["total"]["upstream_bytes"].as_u64().unwrap_or(0);
+        let saved = 3 * size + unused.bytes() - counted;
         ensure!(
-            counted <= read && savings["total"]["saved_bytes"] == 3 * size - counted,
+            counted <= read && savings["total"]["saved_bytes"] == saved,
             "{read}: {savings}"
         );
         // A piece that is late may be fetched twice.
@@ -288,14 +289,11 @@ fn savings_match_the_registry_s_own_count_and_survive_a_crash_of_the_manager() {
                 && items[0]["private"] == false,
             "{items}"
         );
-        ensure!(
-            items[1]["saved_bytes"] == -i64::try_from(unused.bytes())?,
-            "{items}"
-        );
+        ensure!(items[1]["saved_bytes"] == 0, "{items}");
         let status = run_darner(scene, &words("status -o json"), "")?;
         let status: Value = serde_json::from_slice(&status.stdout)?;
         ensure!(
-            status["upstream_bytes"] == counted && status["saved_bytes"] == 3 * size - counted,
+            status["upstream_bytes"] == counted && status["saved_bytes"] == saved,
             "{status}"
         );
         check_answer(scene, "savings", &["Saved ", "crossed zones"])?;

@@ -1,8 +1,8 @@
 //! Sums over a period: the traffic that was saved, and the pulls that bypassed the mirror. Pure.
 //!
 //! Without Darner, every byte that a client gets leaves a registry and enters the client's zone. The saving is that
-//! amount less what nodes did read, for whatever reason. A preheat that no client has used would cancel what pulls have saved,
-//! so people are shown [the sums without preheats](TrafficSums::without_preheats), and the preheats beside them.
+//! amount less what nodes did read, apart from preheats: a preheat that no client has used would cancel what pulls have saved.
+//! [`TrafficSums::with_preheats`] decides the saving.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -52,14 +52,14 @@ pub struct TrafficSums {
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub patched_bytes: u64,
-    /// `served_bytes` less `upstream_bytes`; negative if nodes read more than clients pulled.
+    /// `served_bytes` less `upstream_bytes`, apart from `preheat_upstream_bytes`; negative if nodes read more than clients pulled.
     pub saved_bytes: i64,
     /// `saved_bytes` less `cross_zone_bytes`: how much less traffic entered zones.
     pub zone_saved_bytes: i64,
     /// Bytes that preheats and pins brought to nodes, seeds included.
     #[serde(default)]
     pub preheated_bytes: u64,
-    /// The part of `upstream_bytes` that was read for them. Add it to `saved_bytes` for the saving of pulls alone.
+    /// The part of `upstream_bytes` that was read for them.
     #[serde(default)]
     pub preheat_upstream_bytes: u64,
 }
@@ -222,30 +222,32 @@ impl TrafficSums {
             patched_bytes,
         ]: [u64; 5],
     ) -> Self {
-        let saved_bytes = 0_i64
-            .saturating_add_unsigned(served_bytes)
-            .saturating_sub_unsigned(upstream_bytes);
         Self {
             pulls,
             served_bytes,
             upstream_bytes,
             cross_zone_bytes,
             patched_bytes,
-            saved_bytes,
-            zone_saved_bytes: saved_bytes.saturating_sub_unsigned(cross_zone_bytes),
             ..Self::default()
         }
+        .with_preheats(0, 0)
     }
 
+    /// Sets the preheats and the saving. A pull of preheated content is a cache hit.
     pub fn with_preheats(self, preheated_bytes: u64, preheat_upstream_bytes: u64) -> Self {
+        let saved_bytes = 0_i64
+            .saturating_add_unsigned(self.served_bytes)
+            .saturating_sub_unsigned(self.upstream_bytes.saturating_sub(preheat_upstream_bytes));
         Self {
+            saved_bytes,
+            zone_saved_bytes: saved_bytes.saturating_sub_unsigned(self.cross_zone_bytes),
             preheated_bytes,
             preheat_upstream_bytes,
             ..self
         }
     }
 
-    /// The sums without what was read upstream for preheats: a pull of preheated content is a cache hit.
+    /// The sums without what was read upstream for preheats. The saving is the same.
     pub fn without_preheats(self) -> Self {
         self.minus(Self::of_bytes(0, self.preheat_upstream_bytes))
             .with_preheats(0, 0)

@@ -8,6 +8,7 @@ CREATE TABLE traffic_total (
     served_seed       BIGINT  NOT NULL,
     served_upstream   BIGINT  NOT NULL,
     upstream_bytes    BIGINT  NOT NULL,
+    preheat_upstream  BIGINT  NOT NULL, -- a part of upstream_bytes
     uploaded_bytes    BIGINT  NOT NULL,
     requests          BIGINT  NOT NULL,
     errors            BIGINT  NOT NULL,
@@ -15,6 +16,10 @@ CREATE TABLE traffic_total (
     upstream_errors   BIGINT  NOT NULL,
     PRIMARY KEY (kind, first_hour, name)
 );
+
+-- One row: when traffic_total began to count.
+CREATE TABLE traffic_start (since_ms BIGINT NOT NULL PRIMARY KEY);
+INSERT INTO traffic_start VALUES (CAST(FLOOR(EXTRACT(EPOCH FROM now())) AS BIGINT) * 1000);
 
 -- The interrupted pulls whose bytes the manager has added to the totals.
 CREATE TABLE interrupted_pull (

@@ -8,6 +8,7 @@ CREATE TABLE traffic_total (
     served_seed       INTEGER NOT NULL,
     served_upstream   INTEGER NOT NULL,
     upstream_bytes    INTEGER NOT NULL,
+    preheat_upstream  INTEGER NOT NULL, -- a part of upstream_bytes
     uploaded_bytes    INTEGER NOT NULL,
     requests          INTEGER NOT NULL,
     errors            INTEGER NOT NULL,
@@ -15,6 +16,10 @@ CREATE TABLE traffic_total (
     upstream_errors   INTEGER NOT NULL,
     PRIMARY KEY (kind, first_hour, name)
 ) STRICT, WITHOUT ROWID;
+
+-- One row: when traffic_total began to count.
+CREATE TABLE traffic_start (since_ms INTEGER NOT NULL PRIMARY KEY) STRICT;
+INSERT INTO traffic_start VALUES (unixepoch() * 1000);
 
 -- The interrupted pulls whose bytes the manager has added to the totals.
 CREATE TABLE interrupted_pull (

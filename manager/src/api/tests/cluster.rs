@@ -42,7 +42,13 @@ fn reported_figures(store: u64, upstream: u64) -> Figures {
 }
 
 /// Stores the nodes' counters, and a node's report that it has served bytes from its store, and read bytes from Docker Hub.
-async fn store_traffic(fixture: &ApiFixture, node: MemberKey, served: u64, read: u64) {
+async fn store_traffic(
+    fixture: &ApiFixture,
+    node: MemberKey,
+    served: u64,
+    read: u64,
+    preheated: u64,
+) {
     let total = TrafficTotal {
         hour: now_ms() / HOUR_MS,
         repository: Some(serde_json::from_value(json!("docker.io/library/app")).unwrap()),
@@ -50,7 +56,7 @@ async fn store_traffic(fixture: &ApiFixture, node: MemberKey, served: u64, read:
         pulls: 0,
         served: SourceBytes::of(ByteSource::Store, served),
         fetched: SourceBytes::of(ByteSource::Registry, read),
-        preheated: SourceBytes::default(),
+        preheated: SourceBytes::of(ByteSource::Registry, preheated),
     };
     let report = PullsReport {
         run: served,
@@ -69,20 +75,22 @@ async fn get(fixture: &ApiFixture, uri: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_preheat_saves_nothing_until_clients_pull_it() {
+async fn a_preheat_lowers_the_saving_neither_in_the_overview_nor_in_the_savings() {
     let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
-    store_traffic(&fixture, key("seed", MemberRole::Seed), 0, 100).await;
+    store_traffic(&fixture, key("seed", MemberRole::Seed), 0, 100, 100).await;
     for (served, expected) in [
         (0, json!([0, null])),
-        (50, json!([0, 0.0])),
-        (350, json!([300, 0.75])),
+        (50, json!([50, 1.0])),
+        (350, json!([400, 1.0])),
     ] {
-        store_traffic(&fixture, key("m", MemberRole::Mirror), served, 0).await;
+        store_traffic(&fixture, key("m", MemberRole::Mirror), served, 0, 0).await;
         let overview = get(&fixture, "/api/v1/overview").await;
         assert_eq!(
             json!([overview["saved_bytes"], overview["hit_ratio"]]),
             expected
         );
+        let savings = get(&fixture, "/api/v1/savings").await;
+        assert_eq!(savings["total"]["saved_bytes"], expected[0]);
     }
 }
 
@@ -93,8 +101,8 @@ async fn the_overview_adds_up_what_nodes_count() {
     counters.report(key("m", MemberRole::Mirror), reported_figures(60, 0));
     counters.report(key("seed", MemberRole::Seed), reported_figures(25, 25));
     // The counters' bytes, which include manifests, are only for charts.
-    store_traffic(&fixture, key("m", MemberRole::Mirror), 80, 0).await;
-    store_traffic(&fixture, key("seed", MemberRole::Seed), 20, 20).await;
+    store_traffic(&fixture, key("m", MemberRole::Mirror), 80, 0, 0).await;
+    store_traffic(&fixture, key("seed", MemberRole::Seed), 20, 20, 0).await;
     let shortcoming = Shortcoming {
         part: "runtime".to_owned(),
         reason: "no hosts.toml".to_owned(),

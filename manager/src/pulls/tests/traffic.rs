@@ -88,11 +88,12 @@ async fn the_savings_of_0_6_0_stay_as_they_are_and_the_week_begins_with_the_upgr
     for test_db in TestDatabase::each() {
         let (database, before) = (test_db.open().await, now_ms() - DAY_MS);
         let (mut writer, _) = manager(&database);
-        let report = running(1, PullKind::Pull, 3, 3);
-        writer.store(&[report], before).await.unwrap();
+        let killed = running(1, PullKind::Pull, 3, 3);
+        writer.store(&[killed], before).await.unwrap();
         let mut tx = database.begin().await.unwrap();
         for sql in [
             "DROP TABLE traffic_total",
+            "DROP TABLE traffic_start",
             "DROP TABLE interrupted_pull",
             "DELETE FROM _darner_additions WHERE version = 4",
         ] {
@@ -101,14 +102,19 @@ async fn the_savings_of_0_6_0_stay_as_they_are_and_the_week_begins_with_the_upgr
         tx.commit().await.unwrap();
         database.close().await;
 
+        let upgraded_ms = now_ms() / 1000 * 1000;
         let (mut writer, history) = manager(&test_db.open().await);
         writer.store(&[], now_ms()).await.unwrap();
         let total = savings(&history).await.total;
         assert_eq!((total.served_bytes, total.upstream_bytes), (0, 3 * MIB));
-        let week = history.week(TrafficScope::Registries).await;
-        assert!(
-            week.by_name.is_empty() && week.since_ms > now_ms() - HOUR_MS,
-            "{week:?}"
+        let pulled = report("a", 2, vec![record(2, "r.test/app")]);
+        writer.store(&[pulled], now_ms()).await.unwrap();
+        let registries = history.week(TrafficScope::Registries).await;
+        assert_eq!(registries.total().upstream_bytes, 0);
+        assert!((upgraded_ms..=now_ms()).contains(&registries.since_ms));
+        assert_eq!(
+            history.week(TrafficScope::Nodes).await.since_ms,
+            registries.since_ms
         );
     }
 }
@@ -126,7 +132,13 @@ async fn a_killed_preheat_has_served_no_client() {
 #[tokio::test]
 async fn the_week_names_its_start_and_has_the_period_of_the_savings() {
     for test_db in TestDatabase::each() {
-        let (mut writer, history) = manager(&test_db.open().await);
+        let database = test_db.open().await;
+        let mut tx = database.begin().await.unwrap();
+        tx.run(sqlx::query("UPDATE traffic_start SET since_ms = 0"))
+            .await
+            .unwrap();
+        tx.commit().await.unwrap();
+        let (mut writer, history) = manager(&database);
         let now = now_ms();
         let pull = |id, age_ms| PullRecord {
             started_ms: now - age_ms,
@@ -135,7 +147,7 @@ async fn the_week_names_its_start_and_has_the_period_of_the_savings() {
         let pulls = vec![pull(1, 7 * DAY_MS + HOUR_MS), pull(2, 6 * DAY_MS)];
         writer.store(&[report("a", 1, pulls)], now).await.unwrap();
         let week = history.week(TrafficScope::Registries).await;
-        assert_eq!(week.since_ms, (now - 6 * DAY_MS) / HOUR_MS * HOUR_MS);
+        assert_eq!(week.since_ms, savings(&history).await.since_ms);
         assert_eq!(week.by_name["r.test"].served.seed, 8 * MIB);
         assert_eq!(savings(&history).await.total.served_bytes, 8 * MIB);
     }
