@@ -150,7 +150,7 @@ unpackPods:
   resources: {}
   # The keys of labels that your webhooks add. The admission policy refuses all others.
   injectedLabels: []
-# Images and models that nodes should always have:
+# Images and models that nodes should always have; see docs/how-to/large-images.md.
 # - name: base
 #   images: [debian:12, hf://team/model]
 #   nodeSelector: { pool: gpu }          # default: all nodes
