@@ -143,6 +143,7 @@ unpack: { enabled: false, namespaces: [] }
 # - They leave two pod slots free on a node, avoid nodes under disk pressure, and wait twelve seconds after a node has joined or
 #   lost a taint. A job waits at most two minutes for a pod that is starting.
 # - An image of unknown size counts as 1 GiB or as the node's largest image, and needs at most a quarter of the disk.
+# - A pre-pull fails after an hour, or after two minutes on a node that is full or not ready.
 # They cannot run in a namespace that injects sidecars or forbids user 65532, but they opt out of Istio and Linkerd.
 unpackPods:
   labels: {}
@@ -356,5 +357,5 @@ mirror:
     root: auto
     # true or false: writes this value for discard_unpacked_layers to /etc/containerd on each node. It takes effect when
     # containerd restarts, and stays after `helm uninstall`. With true, only the mirror keeps a copy of each layer, and
-    # images cannot be exported from containerd. null changes nothing.
+    # images cannot be exported from containerd. null changes nothing. k3s and RKE2 ignore it.
     discardUnpackedLayers: null

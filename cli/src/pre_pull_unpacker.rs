@@ -6,6 +6,8 @@
 //! It pulls one image at a time, and gives each an hour. Such pulls can fill the disk, and replace a local tag. A rootless
 //! runtime needs an unpacker that runs as its user, with a `--socket` that the mirror has as `[runtimes] unpacker`. A
 //! mirror without an unpacker fails its part of the job; a seed does so only if the job has nothing but seeds.
+//!
+//! For a containerd namespace other than `default`, end the unit's `OPTIONS` with `-- ctr --namespace NAME`.
 
 use std::io;
 use std::path::PathBuf;

@@ -9,6 +9,9 @@
 //! containerd may remove a file at any time. While the disk has room, the store keeps the files open that it has served,
 //! and copies them then. Hard links would need no copy, but the rights to make them would also let the mirror change
 //! containerd's files.
+//!
+//! Without the chart or systemd, set `[store] runtime_content`, and run
+//! `darner setup runtime-images --list /var/lib/darner/runtime-images` as root before each start.
 
 pub(crate) mod folder;
 pub(crate) mod images;

@@ -1,4 +1,6 @@
 //! `darner import`: sends the content of a bundle to a mirror, then gives it its names, then waits for its copies.
+//!
+//! The command exits with status 3 if only one of several nodes has room.
 
 mod preparation;
 mod upload;

@@ -1,4 +1,9 @@
 //! `darner rollout`: whether an image has reached all nodes. Exit status 1 if it has not.
+//!
+//! For a private tag that the nodes cannot resolve, it uses the digest of the tag's latest pull, and says so.
+//!
+//! A `bypassed` node pulled directly from the registry. An `unconfirmed` node may have the image, but its mirror no longer holds the
+//! layers; a pre-pull settles that.
 
 use std::process::ExitCode;
 use std::time::Duration;

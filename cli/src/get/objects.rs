@@ -7,6 +7,11 @@
 //! Storage with Google's protocol needs `GOOGLE_BASE_URL`, and a route that ignores `X-Goog-*`. Storage with Azure's needs
 //! `AZURITE_BLOB_STORAGE_URL` (without the account) and `AZURE_STORAGE_USE_EMULATOR=true`, and a route that ignores `sv`,
 //! `sp`, `st`, `se`, `sr`, `sig` and `sk*`. `AZURE_USE_AZURE_CLI=true` uses the login of `az`.
+//!
+//! An Azure SAS token and a Google user account cannot sign. Neither can a keyless Google service account that lacks
+//! `roles/iam.serviceAccountTokenCreator` on itself.
+//!
+//! A suffix names an older version: `?versionId=ID` for S3, `#GENERATION` for Google, and `?versionid=TIME` or `?snapshot=TIME` for Azure.
 
 mod azure;
 mod connection;

@@ -107,7 +107,7 @@ fn the_written_pages_stay_short() {
             .any(|it| it.starts_with("Generated from"))
     });
     let words: usize = written.map(|text| text.split_whitespace().count()).sum();
-    assert!((10_000..=23_000).contains(&words), "{words} words");
+    assert!((10_000..=22_000).contains(&words), "{words} words");
 }
 
 #[test]

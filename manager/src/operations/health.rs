@@ -1,4 +1,7 @@
 //! What an operator should know first: whether the cluster is well, and if not, why and what to do.
+//!
+//! The `kind` of the metric `darner_manager_problem` is `no_node`, `node_down`, `no_scheduler`, `process_degraded`, `registry_fails`,
+//! `registry_limits` or `unknown_imports`.
 
 use std::collections::BTreeSet;
 

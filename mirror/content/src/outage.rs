@@ -6,6 +6,10 @@
 //!
 //! | module | its job |
 //! |---|---|
+//!
+//! At any time, a mirror can learn when a holder has pulled a listed tag or found a listed name deleted, and up to three listed names,
+//! which nodes share for their probes. A scheduler sees the digests that nodes search for in vain. A node whose known images have all
+//! been deleted with their Harbor projects may find that registry down.
 
 //! | [`search`] | finds and asks the holders |
 //! | [`holder`] | what this node may give out |

@@ -6,6 +6,8 @@
 //!
 //! A sample has 2 KiB. If the registry ignores ranges, it comes from the start of the blob. The media type in the
 //! blob's link records that.
+//!
+//! A server that cannot seek reads the whole layer for each node's sample, and gets no other ranges.
 
 use std::collections::HashSet;
 use std::ops::Range;

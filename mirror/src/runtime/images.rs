@@ -5,6 +5,9 @@
 //!
 //! That costs the cluster one `GET` for each layer, and one for each manifest unless its registry has `public_registry`.
 //! One refusal stands for a private repository. If a client has pulled from it through this node, it is not asked about again.
+//!
+//! So that installing Darner spends none of Docker Hub's quota, an anonymous `HEAD` proves a manifest that containerd had pulled
+//! from a `public_registry` before. Its layers still need their proofs.
 
 use std::collections::HashSet;
 use std::io;

@@ -6,6 +6,8 @@
 //! containerd's differ runs `mkfs.erofs --tar=f --aufs`, whose rules differ from those for overlayfs: a hard link has no metadata of
 //! its own, and no name leads through a symbolic link. A directory without an entry gets a mode that depends on the release of
 //! `mkfs.erofs`, so such a layer is left to containerd.
+//!
+//! containerd's config file may have no dm-verity, tar index, `default_size` or layer cache, and no `mkfs_options` but `--sort=none`.
 
 mod format;
 #[cfg(test)]

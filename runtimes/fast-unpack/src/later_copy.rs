@@ -6,6 +6,9 @@
 //! Until the layer's snapshot is committed, the job holds containerd's own ingest open and empty. If the job ends earlier, it fills
 //! that ingest first, and containerd continues the download as if it had begun it. Otherwise the copy follows when the pull is
 //! over. If the process is killed before that, only export and push lack the layer.
+//!
+//! The copy begins five seconds after the pull, or after up to 30 while other images are unpacked. With Docker, on a nearly full
+//! disk, or if containerd may sync its files, the pull waits for the copy instead.
 
 use std::collections::HashMap;
 use std::fs::File;

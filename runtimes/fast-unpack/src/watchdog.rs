@@ -3,6 +3,9 @@
 //! A job ends if it makes no progress for five minutes. It also ends if it gets
 //! fewer cores than the chart's `fastUnpack.minCores`, unless containerd lacks CPU time too. An image may take an hour, or less
 //! if its config is below 450 bytes.
+//!
+//! Giving up costs about a second if the node becomes busy during the pull. Only on a host can the process see whether containerd has
+//! the same priority or lacks CPU time too; a pod cannot.
 
 use std::time::Duration;
 

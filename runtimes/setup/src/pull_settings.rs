@@ -3,6 +3,9 @@
 //! containerd does not name its config file either, and a node may have the file of another containerd in the usual place. So
 //! a file counts as *confirmed* only if the user has named it, or if its root and socket are those of the running containerd.
 //! Any other file can only make the settings more cautious.
+//!
+//! containerd can be set to sync unpacked files, with `image_pull_with_sync_fs` or the diff service's `sync_fs`. So fast unpacking
+//! syncs the file system once for each image, unless a confirmed file has neither setting.
 
 use std::path::Path;
 

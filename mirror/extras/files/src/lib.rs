@@ -21,6 +21,9 @@
 //!
 //! If the file changes during a download, the task fails, and clients cannot resume with the new version. The addresses of files, redirects included, pass the same
 //! checks as those of registries.
+//!
+//! A mirror serves files only if `[registry] listen` is a loopback address. A range request from the middle of a file downloads the
+//! whole file, so a huge file of which clients read only a little needs a `straight` route.
 
 mod by_digest;
 mod forward;

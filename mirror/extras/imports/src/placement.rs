@@ -7,6 +7,8 @@
 //!
 //! A blob has three targets. A holder also releases a copy when workloads need the room. A released copy becomes cache,
 //! and counts again if no counted copy is left.
+//!
+//! The copies of a seed with the label `volume=ephemeral` do not count. The chart sets it for seeds without a persistent disk.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;

@@ -14,6 +14,8 @@
 //! So whatever cannot be shared gets the hub's own response, including refusals. A request for more than a manifest has
 //! goes to the hub first, and to the manifest only if the hub fails. No response mixes the two: clients combine the fields
 //! of the hub's lists with its headers. A manifest that may be outdated is [confirmed](doubts) at the hub first.
+//!
+//! A gated model needs room in the mirrors' stores, unless the seeds have a token.
 
 mod answers;
 mod descriptions;

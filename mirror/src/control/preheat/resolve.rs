@@ -1,4 +1,6 @@
 //! Resolves an order: finds the blobs of an image, or the current version of a file.
+//!
+//! An image includes every compression that its index lists for the platform.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};

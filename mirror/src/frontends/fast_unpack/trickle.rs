@@ -1,5 +1,7 @@
 //! Sends a delayed body byte by byte, because containerd cancels a pull that receives nothing for its
 //! `image_pull_progress_timeout`.
+//!
+//! With containerd 2.1, a frozen mirror blocks the pull until it is restarted, which its liveness probe does after two minutes.
 
 use std::time::Duration;
 

@@ -5,6 +5,8 @@
 //!
 //! A list that is too long for that is an index of *parts*, each with the entries of a range of paths. Parts have no
 //! layers: the links of one dataset would evict the store's records of images.
+//!
+//! So a commit with more than about 10,000 files does not appear in `darner images`, and only eviction removes it.
 
 use std::collections::{HashMap, HashSet};
 
