@@ -487,10 +487,11 @@ fn a_file_opens_images_without_a_restart_until_it_is_deleted() {
         until_printed(scene, &["status"], 3, "unclear in line 1").await?;
 
         fs::remove_dir_all(&directory)?;
+        // The metric is up to five seconds old, so it may not show the file yet.
         for node in &cluster.mirrors {
             let has_noticed = async || {
-                let metrics = node.metrics().await.ok()?;
-                (metrics.sum("darner_degraded", r#"part="outage_files""#) == 0.0).then_some(())
+                let (_, state) = node.admin("/readyz").await.ok()?;
+                (!state.contains("outage_files")).then_some(())
             };
             wait::until("the node's health", has_noticed).await?;
         }
