@@ -6,18 +6,19 @@
 //!
 //! A runtime does not come back from every failure. containerd before 2.3 waits for ever at a registry that hangs, and every version
 //! takes a maintenance page with status 200 for the manifest. In those cases the first entry serves the held tag.
+//!
+//! Newer containerd follows no redirect to a private address, and comes to the last entry without a try. If the failure may be the
+//! mirror's alone, both entries therefore refuse, and containerd ends at the registry.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use darner_mirror_content::{Descriptor, RegistryFailure, ResolutionReason};
 use darner_mirror_frontend::respond::{Reply, insert};
 use darner_proto::digest::Digest;
-use darner_proto::name::{DOCKER_HUB, Reference};
+use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::pulls::PullProblem;
 use darner_service::config::KNOWN;
@@ -28,8 +29,10 @@ use crate::RegistryFront;
 use crate::call::RegistryCall;
 use crate::logins::SentLogin;
 use crate::moved_tags::{MAX_TRIES, OWN_TRY, OwnTry};
+use crate::redirect::{default_address, screens_redirects};
 use crate::refusal::{OciErrorCode, RegistryRefusal};
 use crate::request::RequestedObject;
+use crate::serve::place_of_outage_files;
 
 /// A runtime repeats a request, or goes on to the next entry, within this time.
 const NEXT_REQUEST: Duration = Duration::from_secs(2);
@@ -178,7 +181,7 @@ impl RegistryFront {
             SentLogin::ForRegistry | SentLogin::Invalid => false,
         };
         shows_login
-            || KNOWN.iter().any(|(name, _)| *name == registry.as_str())
+            || is_built_in(registry)
             || self
                 .upstreams
                 .get(registry)
@@ -235,11 +238,19 @@ impl RegistryFront {
         };
         call.pull
             .inspect(|pull| pull.explain(ResolutionReason::SentToRegistry));
+        self.follow_own_try(call, content.is_private());
+        if self.would_skip_needed_try(call) {
+            return Some(Err(call.unavailable(&format!(
+                "the mirror's DNS, proxy or CAs fail for {0}, and this containerd cannot be sent there before it gets a held tag. \
+                 If the registry is down, add {0} to assume_down {1}",
+                repository.registry,
+                place_of_outage_files()
+            ))));
+        }
         let message = format!(
             "{}, so the runtime tries the registry itself",
             failure.cause()
         );
-        self.follow_own_try(call, content.is_private());
         self.first_tries
             .insert(call, FailedTry::SentToRegistry(failure));
         if call.entry == MirrorEntry::First {
@@ -259,6 +270,18 @@ impl RegistryFront {
         Some(Ok(response.into()))
     }
 
+    /// Whether the runtime may reach a registry that the mirror does not, and may refuse the redirect there.
+    fn would_skip_needed_try(&self, call: &RegistryCall<'_>) -> bool {
+        let registry = &call.request.repository.registry;
+        call.entry == MirrorEntry::Redirecting
+            && screens_redirects(call.agent())
+            && !is_built_in(registry)
+            && self.upstreams.get(registry).is_some_and(|it| {
+                let status = it.status(None);
+                status.may_fail_here_alone && !status.has_public_address
+            })
+    }
+
     fn follow_own_try(&self, call: &RegistryCall<'_>, is_private: bool) {
         if let RequestedObject::Manifest(Reference::Tag(tag)) = &call.request.object {
             let own_try = OwnTry {
@@ -272,35 +295,6 @@ impl RegistryFront {
     }
 }
 
-/// Where containerd pulls from without any settings. A `url` or a cache would get the pod's credentials.
-fn default_address(registry: &str) -> String {
-    let is_plain = Authority::try_from(registry).is_ok_and(|it| {
-        let address = it.host().trim_matches(['[', ']']).parse();
-        let is_loopback =
-            it.host() == "localhost" || address.is_ok_and(|it: IpAddr| it.is_loopback());
-        is_loopback && it.port_u16().is_some_and(|port| port != 443)
-    });
-    match registry {
-        DOCKER_HUB => "https://registry-1.docker.io".to_owned(),
-        _ if is_plain => format!("http://{registry}"),
-        _ => format!("https://{registry}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_redirect_leads_where_containerd_would_go_by_itself() {
-        for (registry, address) in [
-            ("docker.io", "https://registry-1.docker.io"),
-            ("harbor.example:8443", "https://harbor.example:8443"),
-            ("localhost", "https://localhost"),
-            ("localhost:5000", "http://localhost:5000"),
-            ("[::1]:5000", "http://[::1]:5000"),
-        ] {
-            assert_eq!(default_address(registry), address);
-        }
-    }
+fn is_built_in(registry: &RegistryName) -> bool {
+    KNOWN.iter().any(|(name, _)| *name == registry.as_str())
 }

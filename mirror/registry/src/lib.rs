@@ -22,6 +22,7 @@ mod moved_tags;
 mod no_content;
 mod pods;
 mod recording;
+mod redirect;
 mod referrers;
 mod refusal;
 mod request;

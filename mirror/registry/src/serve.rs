@@ -341,19 +341,27 @@ impl RegistryFront {
             cause => cause,
         };
         let repository = &call.request.repository;
-        let cover = if self.content.opens_in_outage(repository) {
+        let upstream = self.upstreams.get(&repository.registry);
+        let status = upstream.map(|it| it.status(None));
+        let is_down = status.is_some_and(|it| it.health.is_down());
+        let place = place_of_outage_files();
+        let cover = if !self.content.opens_in_outage(repository) {
             format!(
-                "If the image is private and `darner images --outage` says yes, add {} to assume_down",
-                repository.registry
+                "If it is private or only one node has it, add {repository} to open_in_outage {place}"
             )
+        } else if is_down {
+            "`darner images --outage` shows which images the nodes hold".to_owned()
         } else {
             format!(
-                "If the image is private or only one node has it, add {repository} to open_in_outage"
+                "If it is private and the registry is down, add {} to assume_down {place}",
+                repository.registry
             )
         };
+        // A registry that has never answered may work, and the mirror may lack a setting.
+        let needs_no_setting = is_down && status.is_some_and(|it| it.has_answered);
         call.unavailable_by(
-            &format!("{cause}, and no node can serve this image in its place. {cover} (on Kubernetes, in the ConfigMap darner-outage)"),
-            problem,
+            &format!("{cause}, and no node can serve this image. {cover}"),
+            problem.filter(|_| !needs_no_setting),
         )
     }
 
@@ -386,6 +394,15 @@ impl RegistryFront {
 
     pub(crate) fn failed(&self, failure: RequestFailure) {
         self.accounting.metrics.failed(failure);
+    }
+}
+
+/// Where an operator lists repositories and registries during an outage, by default.
+pub(crate) fn place_of_outage_files() -> &'static str {
+    if darner_service::kubernetes::is_in_pod() {
+        "in the ConfigMap darner-outage"
+    } else {
+        "in /etc/darner-outage"
     }
 }
 
