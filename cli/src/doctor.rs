@@ -104,7 +104,7 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     }
     if doctor.role == DoctorRoleArg::Up
         && found.connection.is_none()
-        && crate::cluster::local_socket().is_some()
+        && crate::api_commands::local_socket().is_some()
     {
         run::say(format_args!(
             "a manager runs here, but no mirror responds. Run this on the affected node, or in its mirror's pod: darner doctor mirror --config /etc/darner/mirror.toml"

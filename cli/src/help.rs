@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     (
         "See what happens",
         &[
-            "pulls", "rollout", "savings", "images", "nodes", "disk", "tasks", "top",
+            "pulls", "rollout", "savings", "images", "nodes", "disk", "tasks",
         ],
     ),
     (

@@ -12,7 +12,7 @@ use darner_service::identity::token::{JoinToken, NotAToken};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
-use crate::service::{self, ServiceRole};
+use crate::systemd::{self, ServiceRole};
 use crate::up::welcome;
 use crate::{mirror, scheduler};
 
@@ -53,7 +53,7 @@ pub(crate) async fn run(
         }
     };
     if service {
-        return service::install(ServiceRole::Member { manager, token }, settings, setup).await;
+        return systemd::install(ServiceRole::Member { manager, token }, settings, setup).await;
     }
     let (_directory, file) = match token_file(&token) {
         Ok(written) => written,

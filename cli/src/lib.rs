@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 
 use clap::{FromArgMatches as _, Parser, Subcommand};
 
-mod cluster;
+mod api_commands;
 mod completion;
 mod config;
 mod controller;
@@ -39,10 +39,10 @@ mod pull;
 mod put;
 mod run;
 mod scheduler;
-mod service;
 mod setup;
 mod simulate;
 mod socket_service;
+mod systemd;
 mod transfer;
 mod up;
 mod verify;
@@ -116,11 +116,11 @@ enum DarnerCommand {
     /// Find out why pulls on this host fail or bypass the mirror
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
-    Login(cluster::LoginArgs),
+    Login(api_commands::LoginArgs),
     /// Log out, and revoke the login's token
-    Logout(cluster::LogoutArgs),
+    Logout(api_commands::LogoutArgs),
     #[command(flatten)]
-    Api(cluster::ClusterCommand),
+    Api(api_commands::ClusterCommand),
     /// Check settings without starting anything
     Config(config::ConfigCommand),
     /// Print the version of this binary

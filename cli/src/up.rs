@@ -16,7 +16,7 @@ use darner_service::own_address::ColocatedRoles;
 use darner_service::secret::Secret;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
-use crate::service::{self, ServiceRole};
+use crate::systemd::{self, ServiceRole};
 use crate::{mirror, scheduler};
 
 mod live;
@@ -50,7 +50,7 @@ pub(crate) async fn run(
     }: UpArgs,
 ) -> ExitCode {
     if service {
-        return service::install(ServiceRole::Up { listen }, args, setup).await;
+        return systemd::install(ServiceRole::Up { listen }, args, setup).await;
     }
     let brief = args.brief_log();
     let live = io::stderr().is_terminal().then(LiveStatusLine::new);

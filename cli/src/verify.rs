@@ -35,7 +35,7 @@ const NO_SOURCE: &str = "not told";
 )]
 pub(crate) struct VerifyArgs {
     /// An image, such as debian:12, ghcr.io/owner/name or name@sha256:…
-    #[arg(add = crate::cluster::live_names::images())]
+    #[arg(add = crate::api_commands::live_names::images())]
     image: ImageName,
     /// The mirror to read through
     #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]

@@ -11,7 +11,7 @@
 //! |---|---|---|
 //! | `distribution_api` | `registry/src/routes.rs` | routes the request |
 //! | `identify`, `admit` | `registry/src/identify.rs`, `frontend/src/layers/admission.rs` | parse it, and wait for a permit |
-//! | `ContentService::resolve` | `content/src/resolve.rs` | checks blocks and access; returns a `Descriptor` |
+//! | `ContentService::resolve` | `content/src/name_request.rs` | checks blocks and access; returns a `Descriptor` |
 //! | `send`, `send_blob` | `registry/src/serve.rs` | add the registry's headers |
 //! | `respond`, `respond_with_bytes` | `frontend/src/respond.rs` | answer conditions and ranges |
 //! | `ContentService::open`, `open_spans`, `span_source` | `content/src/open.rs` | choose the store or a download |
@@ -28,11 +28,11 @@
 //! | function | in | does |
 //! |---|---|---|
 //! | `serve_at_entry` | `registry/src/entries.rs` | knows which of the runtime's two tries this is |
-//! | `ResolveCall::decide` | `content/src/resolve/call.rs` | takes the following steps |
-//! | `race_registry_and_time` | `content/src/resolve/wait.rs` | limits the wait for the client's own request, or for the look-up |
+//! | `ResolveCall::decide` | `content/src/name_request/call.rs` | takes the following steps |
+//! | `race_registry_and_time` | `content/src/name_request/wait.rs` | limits the wait for the client's own request, or for the look-up |
 //! | `race_owners_and_registry` | `resolve/src/names/lookup.rs` | overtakes a seed that takes long for the look-up |
-//! | `pass_on` | `content/src/resolve/response.rs` | lets a success stand, and has a refusal judged |
-//! | `cover` | `content/src/resolve/held.rs` | after a failure, searches the cluster and chooses a record |
+//! | `pass_on` | `content/src/name_request/response.rs` | lets a success stand, and has a refusal judged |
+//! | `cover` | `content/src/name_request/held.rs` | after a failure, searches the cluster and chooses a record |
 //! | `send_to_registry` | `registry/src/entries.rs` | has the runtime try the registry before it gets a held tag |
 
 mod control;

@@ -16,7 +16,7 @@ use darner_service::settings::Settings;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::json;
 
-use crate::cluster::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, WithJson, live_names};
+use crate::api_commands::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, WithJson, live_names};
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.

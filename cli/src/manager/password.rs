@@ -9,7 +9,7 @@ use darner_service::config::ProcessCommand;
 use prometheus_client::metrics::counter::Counter;
 
 use super::authority::AUDIT_ACTOR;
-use crate::cluster::read_new_password;
+use crate::api_commands::read_new_password;
 use crate::run::{self, RoleArgs};
 
 #[derive(Debug, clap::Args)]

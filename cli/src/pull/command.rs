@@ -19,7 +19,7 @@ use super::direct::{DirectRegistries, docker_config};
 use super::layout::{self, Layout};
 use super::progress::PullProgress;
 use super::{MirrorConnection, PlatformChoice, PullError, earlier};
-use crate::cluster::{live_names, name_list};
+use crate::api_commands::{live_names, name_list};
 use crate::mirror_connection::{LOCAL_MIRROR, parse_mirror};
 use crate::run::{USAGE, result, say};
 

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::blocks::refuse_resolved;
-use crate::resolve::ResolveError;
+use crate::name_request::ResolveError;
 use crate::{ContentService, Descriptor};
 
 /// Imports plug in here. The service asks the source before the registry.

@@ -6,7 +6,7 @@
 //!
 //! | module | its calls of [`ContentService`] |
 //! |---|---|
-//! | [`resolve`] | turn a name in a repository into a descriptor, if the caller may read the content |
+//! | [`name_request`] | turn a name in a repository into a descriptor, if the caller may read the content |
 //! | [`image_source`] | describe imported images |
 //! | [`listed`] | describe what a manifest lists |
 //! | [`referrers`] | hold lists of referrers for an outage, and list those of imported images |
@@ -44,7 +44,7 @@ mod referrers;
 mod renewals;
 pub mod repair;
 
-mod resolve;
+mod name_request;
 
 mod unrequested;
 mod unstored;
@@ -78,13 +78,13 @@ use tokio::sync::Semaphore;
 pub use darner_mirror_resolve::blocked::ContentBlocked;
 
 pub use image_source::ImageSource;
+use name_request::DecisionMetrics;
+use name_request::failed_names::FailedNames;
+pub use name_request::{Caller, CallerKind, RegistryFailure, ResolveError};
 pub use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub use private::PrivateContent;
 pub use reason::ResolutionReason;
-use resolve::DecisionMetrics;
-use resolve::failed_names::FailedNames;
-pub use resolve::{Caller, CallerKind, RegistryFailure, ResolveError};
 
 // The front ends for images and models do not depend on the crates behind the service. This is all that they need of them.
 pub use darner_mirror_download::waits::Bottleneck;
@@ -118,7 +118,7 @@ struct ContentServiceInner {
     /// Repositories in which a runtime has just resolved a name to private content.
     private_heads: LazyCache<Repository, ()>,
     failed_names: FailedNames,
-    hangs: resolve::wait::Hangs,
+    hangs: name_request::wait::Hangs,
     logins: ClientLogins,
     /// The only permit for a download that tests the way to a storage host.
     storage_probe: Arc<Semaphore>,

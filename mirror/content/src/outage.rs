@@ -1,6 +1,6 @@
 //! Opens the private images that `[registry] open_in_outage` lists, while their registry is down.
 //!
-//! Each request is first resolved as without the setting, and any answer of the registry stands. After a [failure](crate::resolve), the node asks
+//! Each request is first resolved as without the setting, and any answer of the registry stands. After a [failure](crate::name_request), the node asks
 //! the holders. It uses their answers only if its own [probe](darner_mirror_upstream::Upstream::probe) finds the registry
 //! down, and a holder answers only if its probe does too. No credential counts, since cloud registries give each node its own.
 //!

@@ -1,4 +1,4 @@
-//! Reads manifests and blobs through the [service](crate::service), and gives the responses their types.
+//! Reads manifests and blobs through the [service](crate::tower_stack), and gives the responses their types.
 
 use std::fmt;
 use std::ops::Range;

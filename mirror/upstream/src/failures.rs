@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | a connection fails after a wait | the [host](crate::contact) | requests wait only briefly for a connection |
 //! | five seconds without a response | the repository | callers with held content [wait less](crate::RegistryStatus::is_silent) |
-//! | a 404 for `/v2/` | the host | each 404 for a list or a download is [checked](crate::service::gateway) |
+//! | a 404 for `/v2/` | the host | each 404 for a list or a download is [checked](crate::tower_stack::gateway) |
 //! | a 429 with `Retry-After` | the repository, method and account | no request for that time, a minute at most |
 //!
 //! Any other status is not remembered. The Hugging Face Hub counts as one repository, and may name five minutes.

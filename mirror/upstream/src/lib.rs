@@ -9,7 +9,7 @@
 //! checked; every wait and size is bounded; errors and logs contain no secrets. Responses are validated against the
 //! request, but the task verifies blob digests and the resolver decides access.
 //!
-//! Every request is a [`RegistryRequest`], and passes the layers of one [`service`]. [`failures`] has all that is remembered of
+//! Every request is a [`RegistryRequest`], and passes the layers of one [`tower_stack`]. [`failures`] has all that is remembered of
 //! failures, [`health`] decides whether a registry is down, and [`token`] has all tokens.
 //! A [`RequestBudget`] bounds the requests for one client.
 //!
@@ -53,7 +53,6 @@ mod referrers;
 mod refusal;
 mod request;
 mod routes;
-mod service;
 mod setup;
 mod sign_in;
 mod status;
@@ -62,6 +61,7 @@ mod table;
 mod timeouts;
 mod token;
 mod token_request;
+mod tower_stack;
 mod transport;
 mod trust;
 mod tunnel;
@@ -89,9 +89,9 @@ use endpoint::Endpoint;
 use error::UpstreamFault;
 use files::Files;
 use metrics::UpstreamMetrics;
-use service::{RegistryResult, RegistryService};
 use storage_url::StorageUrl;
 use table::{RegistryClientFactory, UpstreamTable};
+use tower_stack::{RegistryResult, RegistryService};
 use wildcard::Wildcard;
 
 pub use body::ByteStream;

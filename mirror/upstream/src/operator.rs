@@ -2,7 +2,7 @@
 //! the repositories that the operator has opened to all clients (`open_repositories`).
 //!
 //! What such a request reads stays private content. Only this node's settings open it, so nothing on disk or on another
-//! node depends on them. The [service](crate::service) has the other use of these credentials, for public content.
+//! node depends on them. The [service](crate::tower_stack) has the other use of these credentials, for public content.
 //!
 //! If the account is refused, a client's own credentials still count. In an outage, a node serves what it has served from
 //! an open repository for an hour, unless it restarts.

@@ -19,10 +19,10 @@ use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
 use crate::limit::{DownloadRequest, SlotKind};
 use crate::metrics::UpstreamRequestKind;
-use crate::service::redirects::HostAuthHeaders;
 use crate::sign_in::RegistryAccount;
 use crate::storage_url::StorageUrl;
 use crate::timeouts::UpstreamRetryPolicy;
+use crate::tower_stack::redirects::HostAuthHeaders;
 use crate::{Access, validate};
 
 /// Every form of a manifest that a client may want, so that upstream converts nothing.

@@ -23,9 +23,9 @@ use super::error::{UpstreamFault, is_failure};
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, Upstream};
 use crate::request::{RegistryRequest, RequestedObject};
-use crate::service::retry::RetryPauses;
 use crate::token_request;
 use crate::token_request::MAX_LIFE;
+use crate::tower_stack::retry::RetryPauses;
 use crate::transport::RegistryTransport;
 
 /// A user's name and password, or an identity token. Its `Debug` shows neither secret.

@@ -19,7 +19,7 @@ use super::trust::RuntimeAuthorities;
 use super::unnamed::UnnamedRegistries;
 use super::wildcard::Wildcard;
 use crate::health::{HealthContext, HealthOwner};
-use crate::service::RegistryService;
+use crate::tower_stack::RegistryService;
 use crate::transport::RegistryTransport;
 
 /// The registries, and the operator's routes to other hosts.

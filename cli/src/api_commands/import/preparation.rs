@@ -12,8 +12,8 @@ use serde_json::json;
 use tokio::runtime::Handle;
 
 use super::upload::{ImportUpload, UploadFailure};
-use crate::cluster::client::ClientError;
-use crate::cluster::mirror_client::MirrorClient;
+use crate::api_commands::client::ClientError;
+use crate::api_commands::mirror_client::MirrorClient;
 use crate::import::contents::ContentSources;
 use crate::import::layout::Bundle;
 use crate::import::names::GivenName;

@@ -15,8 +15,8 @@ use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
 use crate::metrics::UpstreamRequestKind;
 use crate::request::{RegistryRequest, RequestAccount};
-use crate::service::{RegistryResult, RegistryService};
 use crate::timeouts;
+use crate::tower_stack::{RegistryResult, RegistryService};
 
 /// Retries of a blob after a 429: they span about three seconds.
 const LIMITED_BLOB_RETRIES: usize = 4;

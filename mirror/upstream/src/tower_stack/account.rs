@@ -19,7 +19,7 @@ use crate::error::{UpstreamErrorKind, UpstreamFault};
 use crate::request::{
     EndpointChoice, RegistryRequest, RequestAccount, RequestedObject, UpstreamResponse,
 };
-use crate::service::{RegistryResult, RegistryService};
+use crate::tower_stack::{RegistryResult, RegistryService};
 use crate::{Access, validate};
 
 /// How long a download can go on with the account before the registry is asked again.

@@ -114,6 +114,7 @@ pub(crate) enum ClusterCommand {
     #[command(alias = "task")]
     Tasks(ApiCommand<tasks::TasksCommand>),
     /// Show the running tasks, and keep updating
+    #[command(hide = true)]
     Top(ApiCommand<tasks::TopArgs>),
     /// Pre-pull images, models and files onto nodes
     #[command(visible_alias = "pre-pull")]

@@ -14,8 +14,8 @@ use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
 use crate::metrics::UpstreamRequestKind;
 use crate::request::RegistryRequest;
-use crate::service::{RegistryResult, RegistryService};
 use crate::timeouts;
+use crate::tower_stack::{RegistryResult, RegistryService};
 
 /// A download without a response for this long is reported, and goes on.
 const SILENT_DOWNLOAD: Duration = Duration::from_secs(20);

@@ -18,8 +18,8 @@ use crate::forward::picked;
 use crate::health::{TrafficEvent, has_empty_challenge};
 use crate::metrics::UpstreamRequestKind;
 use crate::request::{RegistryRequest, RequestAccount, UpstreamResponse};
-use crate::service::RegistryResult;
 use crate::storage_url::RedirectTarget;
+use crate::tower_stack::RegistryResult;
 use crate::transport::{RegistryTransport, location};
 
 /// The `Authorization` headers of a request. Each is sent only to its own host.

@@ -10,8 +10,8 @@ use darner_service::telemetry::with_causes;
 use crate::endpoint::Endpoint;
 use crate::error::{UpstreamErrorKind, UpstreamFault};
 use crate::request::{EndpointChoice, RegistryRequest, UpstreamResponse};
-use crate::service::{RegistryResult, RegistryService};
 use crate::timeouts::UpstreamRetryPolicy;
+use crate::tower_stack::{RegistryResult, RegistryService};
 
 pub(super) async fn send(
     caches: Arc<[(Arc<Endpoint>, RegistryService)]>,

@@ -16,7 +16,7 @@ use crate::error::UpstreamFault;
 use crate::health::has_empty_challenge;
 use crate::metrics::UpstreamRequestKind;
 use crate::request::RegistryRequest;
-use crate::service::{RegistryResult, RegistryService};
+use crate::tower_stack::{RegistryResult, RegistryService};
 
 pub(super) async fn send(
     endpoint: Arc<Endpoint>,

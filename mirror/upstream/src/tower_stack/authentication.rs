@@ -12,10 +12,10 @@ use crate::error::{UpstreamErrorKind, UpstreamFault};
 use crate::health::has_empty_challenge;
 use crate::metrics::UpstreamRequestKind;
 use crate::request::{RegistryRequest, RequestAccount};
-use crate::service::auth_steps::{AuthResponseSummary, RegistryAuthStep, SentCredential};
-use crate::service::redirects::HostAuthHeaders;
-use crate::service::{RegistryResult, RegistryService};
 use crate::token::RegistryToken;
+use crate::tower_stack::auth_steps::{AuthResponseSummary, RegistryAuthStep, SentCredential};
+use crate::tower_stack::redirects::HostAuthHeaders;
+use crate::tower_stack::{RegistryResult, RegistryService};
 use crate::{Access, token_request};
 
 struct Authentication {

@@ -14,8 +14,8 @@ use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::json;
 
-use crate::cluster::client::ClientError;
-use crate::cluster::mirror_client::MirrorClient;
+use crate::api_commands::client::ClientError;
+use crate::api_commands::mirror_client::MirrorClient;
 use crate::import::files::LayoutFile;
 use crate::import::layout::Bundle;
 use crate::import::{BundleError, LayoutError};

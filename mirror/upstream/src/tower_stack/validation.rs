@@ -18,7 +18,7 @@ use crate::request::{
     BlobDownload, EndpointChoice, RegistryRequest, RequestAccount, RequestedObject,
     UpstreamResponse,
 };
-use crate::service::{RegistryResult, RegistryService};
+use crate::tower_stack::{RegistryResult, RegistryService};
 use crate::validate::CONTENT_DIGEST;
 use crate::{timeouts, validate};
 
