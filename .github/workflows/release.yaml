@@ -1,4 +1,4 @@
-# A tag such as v0.6.0 passes the gate, and then publishes the packages, and the signed image and chart.
+# A tag such as v0.7.0 passes the gate, and then publishes the packages, and the signed image and chart.
 # Those are ghcr.io/OWNER/REPOSITORY and oci://ghcr.io/OWNER/charts/darner; the variable REGISTRY selects another host,
 # with the variable REGISTRY_USERNAME and the secret REGISTRY_PASSWORD as its login.
 # After the first release, check that both are public.

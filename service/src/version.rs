@@ -15,7 +15,7 @@ pub fn commit() -> Option<&'static str> {
     COMMIT.get().copied().filter(|commit| !commit.is_empty())
 }
 
-/// Such as `0.6.0+1a2b3c4d`: one word, so that it fits a column, and a valid semantic version.
+/// Such as `0.7.0+1a2b3c4d`: one word, so that it fits a column, and a valid semantic version.
 pub fn full() -> String {
     match commit() {
         Some(commit) => format!("{NUMBER}+{commit}"),

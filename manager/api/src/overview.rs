@@ -144,7 +144,7 @@ pub struct ServedBytes {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RunningVersion {
-    /// The version and the commit, such as `0.6.0+1a2b3c4d`.
+    /// The version and the commit, such as `0.7.0+1a2b3c4d`.
     pub version: String,
     /// Mirrors, seeds and schedulers that run it, and this manager.
     pub processes: usize,
