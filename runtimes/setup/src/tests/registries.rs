@@ -85,7 +85,7 @@ async fn named_registry_is_added_to_the_defaults() {
     sandbox.set_up(&options(&[])).await.unwrap();
     sandbox.set_up(&named).await.unwrap();
     assert!(sandbox.read(EVERY).contains(MIRROR));
-    assert!(!sandbox.path(HUB).exists(), "every one is enough");
+    assert!(sandbox.read(HUB).contains(MIRROR));
     assert!(sandbox.read("/etc/docker/daemon.json").contains(MIRROR));
     let drop_in: toml::Table = sandbox.read(DROP_IN).parse().unwrap();
     let tables = drop_in["registry"].as_array().unwrap();

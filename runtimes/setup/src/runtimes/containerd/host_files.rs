@@ -66,10 +66,15 @@ impl HostFilePlanner<'_> {
         );
         let own = theirs.iter().filter(|it| !it.is_default());
         let own = own.map(|it| it.registry.as_str());
-        let mut registries = self
-            .options
-            .names(own.chain(self.logins_under_default(&root, &theirs)));
-        registries.extend((!self.options.only).then_some(DEFAULT_DIRECTORY));
+        let unnamed = Vec::from_iter(own.chain(self.logins_under_default(&root, &theirs)));
+        let mut registries = self.options.names(unnamed.iter().copied());
+        if !self.options.only {
+            // A foreign `_default` already decides the hosts of a named registry.
+            if self.sends_credentials && theirs.iter().any(RegistryDirectory::is_default) {
+                registries.truncate(unnamed.len());
+            }
+            registries.push(DEFAULT_DIRECTORY);
+        }
         let mut plan = HostFilePlan::default();
         // Why a new `_default` would hide files that are not repeated.
         let mut hidden = self.unseen_root();
