@@ -215,7 +215,7 @@ fn a_containerd_that_screens_redirects_gets_no_held_tag_when_the_mirrors_proxy_f
         let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
         let image = &scene.images().tiny;
         TestClient::new(&up, COMPANY)?.pull(image).await?;
-        drop(proxy);
+        proxy.abort();
 
         let http = reqwest::Client::builder()
             .no_proxy()
