@@ -31,7 +31,10 @@ const MAX_SHORTCOMINGS: usize = 20;
 /// How many members with the same problem are named.
 const MAX_NAMED: usize = 5;
 /// The parts of a node that are degraded in an outage.
-const OUTAGE_PARTS: [&str; 3] = ["registry", "upstreams", "assume_down"];
+const OUTAGE_PARTS: [&str; 3] = [SERVES_HELD_IMAGES, "upstreams", "assume_down"];
+const SERVES_HELD_IMAGES: &str = "registry";
+const IN_OUTAGE: &str = "run `darner images --outage` to see what fails. To open private images, list them as open_in_outage in the \
+    ConfigMap darner-outage, or on hosts in /etc/darner-outage";
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeCount {
@@ -226,6 +229,8 @@ fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
         };
         let finding = if is_note(&shortcoming.part) {
             Finding::note("process_note", subject(members), what)
+        } else if shortcoming.part == SERVES_HELD_IMAGES {
+            Finding::warning("process_degraded", subject(members), what).fix(IN_OUTAGE)
         } else {
             Finding::warning("process_degraded", subject(members), what)
         };
