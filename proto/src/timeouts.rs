@@ -92,7 +92,7 @@ pub const FILE_URL: Duration = millis(3000);
 /// For a node's record of a name; short, since it only reads its store.
 pub const HELD_RECORD: Duration = millis(1000);
 /// For a node's claims about a public tag. A later claim is missed, although it may be the newest.
-pub const TAG_CLAIMS: Duration = millis(1800);
+pub const TAG_CLAIMS: Duration = millis(1900);
 /// For a manifest from a mirror, a private one from a seed, or the first record from any holder. It leaves time to fall
 /// back to upstream.
 pub const PEER_MANIFEST: Duration = millis(3000);

@@ -27,6 +27,8 @@ use crate::runtime::AgingRuntime;
 const PULL_TIMEOUT: Duration = Duration::from_secs(180);
 /// A held tag resolves within this time at a hanging registry.
 const HELD_TAG_WITHIN: Duration = Duration::from_secs(27);
+/// Before it challenges the runtime, a mirror may look a digest up anonymously.
+const HELD_DIGEST_WITHIN: Duration = Duration::from_secs(30);
 /// A request that need not succeed counts as failed after this long. The mirror has responded by then.
 const FAILED_AFTER: Duration = Duration::from_secs(32);
 
@@ -154,9 +156,11 @@ impl<'a> NodeClients<'a> {
     ) -> Result<()> {
         let (model, repository) = (self.model, pull.name.repository());
         let (mut client, began_at) = (self.client(repository, pull.login), Instant::now());
-        let reference = match pull.name {
-            DrawnName::Tag(tag) => tag.name(),
-            DrawnName::Digest(image) => self.images[&image].digest.to_string(),
+        let (reference, limit) = match pull.name {
+            DrawnName::Tag(tag) => (tag.name(), HELD_TAG_WITHIN),
+            DrawnName::Digest(image) => {
+                (self.images[&image].digest.to_string(), HELD_DIGEST_WITHIN)
+            }
         };
         let digest = client.resolve(&reference).await?;
         let (waited, has_resolved_directly) = (began_at.elapsed(), client.has_bypassed_mirror);
@@ -178,7 +182,7 @@ impl<'a> NodeClients<'a> {
             "the mirror has left it to the registry"
         );
         ensure!(
-            waited <= HELD_TAG_WITHIN || model.responds(repository) || !model.disturbed.is_empty(),
+            waited <= limit || model.responds(repository) || !model.disturbed.is_empty(),
             "the name has taken {waited:?}"
         );
         Ok(())
