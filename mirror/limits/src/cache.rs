@@ -1,7 +1,7 @@
 //! Bounded caches whose entries expire.
 //!
 //! - An empty cache takes some 60 KB for its queues. A node knows a dozen registries and usually needs two or three,
-//!   so caches are created at their first use.
+//!   so caches are created at their first insert. Most hold failures, and a look-up in a missing cache costs nothing.
 //! - moka is compiled once for each pair of key and value types, which for all caches would be two fifths of the mirror's
 //!   code and build time. So they share one pair of boxed types, and [`LazyCache`] restores the real ones.
 //! - moka's clock cannot be paused. So each entry knows its own lifetime by tokio's clock, and moka's expiry only frees memory.
@@ -134,11 +134,12 @@ where
     }
 
     pub fn contains_key(&self, key: &K) -> bool {
-        contains_key(&self.entries, key)
+        LazyLock::get(&self.entries).is_some_and(|entries| contains_key(entries, key))
     }
 
     pub async fn get(&self, key: &K) -> Option<V> {
-        let entry = get(&self.entries, key).await.filter(is_live)?;
+        let entries = LazyLock::get(&self.entries)?;
+        let entry = get(entries, key).await.filter(is_live)?;
         Some(self.use_value(&entry))
     }
 
@@ -148,12 +149,13 @@ where
     }
 
     pub async fn remove(&self, key: &K) -> Option<V> {
-        let entry = remove(&self.entries, key).await.filter(is_live)?;
+        let entries = LazyLock::get(&self.entries)?;
+        let entry = remove(entries, key).await.filter(is_live)?;
         Some(self.use_value(&entry))
     }
 
     pub async fn invalidate(&self, key: &K) {
-        remove(&self.entries, key).await;
+        self.remove(key).await;
     }
 
     pub fn invalidate_keys(&self, matches: impl Fn(&K) -> bool + Send + Sync + 'static) {
