@@ -187,8 +187,10 @@ pub fn main() -> ExitCode {
     // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let mut runtime = match command {
-        // Its transfers all run in one task. Connections on other threads would have to wake that task for each chunk.
-        DarnerCommand::Get(_) => tokio::runtime::Builder::new_current_thread(),
+        // Their transfers all run in one task. Connections on other threads would have to wake that task for each chunk.
+        DarnerCommand::Get(_) | DarnerCommand::Api(api_commands::ClusterCommand::Import(_)) => {
+            tokio::runtime::Builder::new_current_thread()
+        }
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     let runtime = match runtime

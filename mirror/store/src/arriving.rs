@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darner_proto::geometry::Geometry;
 
 use super::imports::OfferedBlob;
 use super::ledger::footprint;
@@ -61,14 +62,17 @@ impl ContentStore {
 }
 
 impl ArrivingCopy {
-    /// Appends the next piece.
-    pub async fn write(mut self, piece: Bytes) -> Result<Self, StoreError> {
+    /// Appends the next whole pieces.
+    pub async fn write(mut self, pieces: Bytes) -> Result<Self, StoreError> {
         blocking(move || {
-            self.hashed.push(&piece);
-            (&*self.file)
-                .write_all(&piece)
-                .map_err(|error| self.room.failed(error))?;
-            self.write_back.wrote(&self.file, piece.len() as u64);
+            let piece_length = Geometry::of(self.room.blob.size).piece_length();
+            for piece in pieces.chunks(piece_length as usize) {
+                self.hashed.push(piece);
+                (&*self.file)
+                    .write_all(piece)
+                    .map_err(|error| self.room.failed(error))?;
+            }
+            self.write_back.wrote(&self.file, pieces.len() as u64);
             Ok(self)
         })
         .await?

@@ -19,11 +19,13 @@ use crate::api_commands::mirror_client::MirrorClient;
 use crate::import::files::LayoutFile;
 use crate::import::layout::Bundle;
 use crate::import::{BundleError, LayoutError};
+use crate::transfer::TransferEvent;
 use crate::transfer::progress::Progress;
-use crate::transfer::{TransferEvent, blocking};
 
-const CHUNK: usize = 1 << 20;
-/// Blobs of one chunk that are sent at the same time. Larger ones go one by one, which suits a spinning disk.
+/// Small enough to stay in the CPU's cache until it is sent.
+const CHUNK: usize = 256 << 10;
+const MAX_SMALL: u64 = 1 << 20;
+/// Small blobs that are sent at the same time. Larger ones go one by one, which suits a spinning disk.
 const MAX_CONCURRENT: usize = 8;
 /// A node may stop or fill up during an upload. Each attempt sends only what is lacking then.
 const ATTEMPTS: usize = 3;
@@ -146,9 +148,8 @@ impl<'a> ImportUpload<'a> {
             blobs.len(),
             Some(blobs.iter().map(|it| it.1).sum()),
         );
-        let (large, small): (Vec<_>, Vec<_>) = blobs
-            .into_iter()
-            .partition(|(_, size)| *size > CHUNK as u64);
+        let (large, small): (Vec<_>, Vec<_>) =
+            blobs.into_iter().partition(|(_, size)| *size > MAX_SMALL);
         for (blobs, at_a_time) in [(large, 1), (small, MAX_CONCURRENT)] {
             let sends =
                 stream::iter(blobs).map(|(digest, _)| self.send_blob(bundle, digest, &progress));
@@ -199,14 +200,9 @@ async fn send_file(
         source: None,
     };
     progress.on_event(&name, opened);
-    let chunks = stream::try_unfold(0, move |offset| {
-        let file = file.clone();
-        async move {
-            let chunk = Bytes::from(blocking(move || file.read_at(offset, CHUNK)).await?);
-            let next = offset + chunk.len() as u64;
-            Ok::<_, std::io::Error>((next > offset).then_some((chunk, next)))
-        }
-    });
+    // The kernel reads ahead and buffers the socket, so a second thread for reading would gain nothing.
+    let offsets = stream::iter((0..size).step_by(CHUNK));
+    let chunks = offsets.map(move |offset| file.read_at(offset, CHUNK).map(Bytes::from));
     let (counter, row) = (progress.clone(), name.clone());
     let chunks = chunks.inspect_ok(move |chunk| {
         counter.on_event(&row, TransferEvent::Received(chunk.len() as u64))

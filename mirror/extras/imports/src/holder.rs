@@ -26,8 +26,10 @@ use tokio::time::{sleep, timeout};
 use crate::KnownImports;
 use crate::placement::HolderKind;
 
-/// The memory for the pieces of arriving copies. A copy takes one piece at a time.
+/// The memory for the pieces of arriving copies. A copy takes one batch at a time.
 const MAX_BUFFERED: usize = 32 << 20;
+/// Each write changes threads twice, so small pieces are written in batches of this many bytes.
+const BATCH: u64 = 1 << 20;
 const CORDON_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) type CopyBytes = BoxStream<'static, io::Result<Bytes>>;
@@ -171,18 +173,18 @@ impl ImportHolder {
         mut bytes: CopyBytes,
     ) -> Result<CopyAnswer, StoreError> {
         let DownloadDependencies { store, signer, .. } = &self.parts;
-        let geometry = Geometry::of(blob.size);
+        let batch_length = BATCH.next_multiple_of(Geometry::of(blob.size).piece_length());
         // Never closed.
         let _memory = self
             .buffered
-            .acquire_many(geometry.piece_length().min(MAX_BUFFERED as u64) as u32)
+            .acquire_many(batch_length.min(blob.size).min(MAX_BUFFERED as u64) as u32)
             .await;
         let mut copy = store.begin_copy(blob).await?;
         let mut chunk = Bytes::new();
-        for range in (0..geometry.pieces()).map(|index| geometry.bytes_of(index)) {
-            let length = (range.end - range.start) as usize;
-            let mut piece = BytesMut::with_capacity(length);
-            while piece.len() < length {
+        for start in (0..blob.size).step_by(batch_length as usize) {
+            let length = batch_length.min(blob.size - start) as usize;
+            let mut batch = BytesMut::with_capacity(length);
+            while batch.len() < length {
                 if chunk.is_empty() {
                     let Ok(Some(Ok(next))) = timeout(PUT_STALL_TIMEOUT, bytes.next()).await else {
                         return Ok(CopyAnswer::Failed);
@@ -191,9 +193,9 @@ impl ImportHolder {
                         .fetch_add(next.len() as u64, Ordering::Relaxed);
                     chunk = next;
                 }
-                piece.extend_from_slice(&chunk.split_to(chunk.len().min(length - piece.len())));
+                batch.extend_from_slice(&chunk.split_to(chunk.len().min(length - batch.len())));
             }
-            copy = copy.write(piece.freeze()).await?;
+            copy = copy.write(batch.freeze()).await?;
         }
         let map = copy.finish().await?.into_map(signer);
         // Without it, the hashes are computed when a peer needs them.
