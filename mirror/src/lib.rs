@@ -10,7 +10,7 @@
 //! | function | in | does |
 //! |---|---|---|
 //! | `distribution_api` | `registry/src/routes.rs` | routes the request |
-//! | `identify`, `admit` | `registry/src/identify.rs`, `frontend/src/layers/admission.rs` | parse it, and wait for a permit |
+//! | `serve`, `answer_call` | `registry/src/serve.rs` | parse it, and wait for a permit |
 //! | `ContentService::resolve` | `content/src/name_request.rs` | checks blocks and access; returns a `Descriptor` |
 //! | `send`, `send_blob` | `registry/src/serve.rs` | add the registry's headers |
 //! | `respond`, `respond_with_bytes` | `frontend/src/respond.rs` | answer conditions and ranges |

@@ -182,7 +182,12 @@ impl Prefetcher {
     }
 
     /// Called when `caller` requests all of a blob.
-    pub fn blob_requested(&self, blob: &Descriptor, caller: Caller, client: ClientKind) {
+    pub fn blob_requested(
+        &self,
+        blob: &Descriptor,
+        caller: impl FnOnce() -> Caller,
+        client: ClientKind,
+    ) {
         let is_missing = !self.content.is_stored(blob);
         let Some(repository) = blob.repository().filter(|_| is_missing).cloned() else {
             return;
@@ -193,6 +198,7 @@ impl Prefetcher {
         if layers.is_empty() {
             return;
         }
+        let caller = caller();
         let caller = if blob.is_private() || caller.kind == CallerKind::PublicOnly {
             caller
         } else {

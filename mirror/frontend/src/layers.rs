@@ -4,10 +4,10 @@
 //! |---|---|
 //! | [`access_log`] | writes a line for each response that has a [`RequestedName`](access_log::RequestedName) |
 //! | [`metrics`] | counts each response that has a [`RequestKind`](metrics::RequestKind), and passes its progress to its pull's observer |
-//! | [`admission`] | limits the requests that are served at once |
 //! | [`stopping`] | finishes the layers that clients have begun, while the mirror stops |
 //!
 //! A handler describes its response with such extensions. Unlike tower's own layers, these last until a body is sent.
+//! Each handler waits for its own permit from [`admission`], which limits the requests that are served at once.
 
 pub mod access_log;
 pub mod admission;

@@ -76,14 +76,13 @@ pub fn respond<'a>(
 ) -> BoxFuture<'a, Result<Reply, OpenError>> {
     Box::pin(async move {
         service.check(content)?;
-        let mut response = Response::new(Body::empty());
-        *response.headers_mut() = described.clone();
+        let empty = || with_headers(Body::empty(), described);
         if conditions::is_known(call.headers, described) {
-            return Ok(conditions::not_modified(response).into());
+            return Ok(conditions::not_modified(empty()).into());
         }
         if call.method == Method::HEAD {
             return Ok(Reply {
-                response: with_content(response, content, WantedRange::Whole),
+                response: with_content(empty(), content, WantedRange::Whole),
                 source: (service.is_stored(content) && !service.lacks_proof(content))
                     .then_some(ServedFrom::Store),
             });
@@ -126,8 +125,7 @@ async fn respond_with_bytes(
         }
         opened => opened?,
     };
-    let mut response = Response::new(body(bytes, call.outlet));
-    *response.headers_mut() = described.clone();
+    let response = with_headers(body(bytes, call.outlet), described);
     Ok(Reply {
         response: with_content(response, content, wanted),
         source: Some(source),
@@ -147,6 +145,12 @@ pub fn body(bytes: ContentBody, outlet: &BodyOutlet) -> Body {
         ContentBody::Chunks(chunks) => Body::from_stream(chunks),
         ContentBody::Manifest(bytes) => Body::from(bytes),
     }
+}
+
+fn with_headers(body: Body, headers: &HeaderMap) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.headers_mut() = headers.clone();
+    response
 }
 
 /// Completes a response whose body has the `wanted` bytes of `content`.

@@ -71,7 +71,7 @@ impl RegistryFront {
             ..self
         });
         let restrictions = from_fn_with_state(Arc::new(settings.pods.clone()), restrict);
-        front.with_common_layers(front.distribution_api().layer(restrictions))
+        front.with_common_layers(Self::distribution_api().layer(restrictions))
     }
 
     pub(crate) async fn pod_permit(

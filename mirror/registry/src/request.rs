@@ -6,6 +6,8 @@
 //! The registry comes from the parameter `ns`, else from a first path element that is a configured registry, else from
 //! the default.
 
+use std::borrow::Cow;
+
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use darner_mirror_limits::requests::MAX_URI;
 use darner_proto::digest::Digest;
@@ -149,7 +151,10 @@ where
 
 /// Decodes `%3A`, the only escape that clients use in these paths, for the colon of a digest or
 /// port.
-fn decode(path: &str) -> Result<String, RegistryRefusal> {
+fn decode(path: &str) -> Result<Cow<'_, str>, RegistryRefusal> {
+    if !path.contains('%') {
+        return Ok(path.into());
+    }
     let plain = path.replace("%3A", ":").replace("%3a", ":");
     if plain.contains('%') {
         let message = "the path has escaped characters, which names cannot contain";
@@ -159,7 +164,7 @@ fn decode(path: &str) -> Result<String, RegistryRefusal> {
             message,
         ));
     }
-    Ok(plain)
+    Ok(plain.into())
 }
 
 /// The last part of a path before its validation.
@@ -175,30 +180,19 @@ fn split(path: &str) -> Result<(&str, UncheckedObject<'_>), RegistryRefusal> {
     if let Some(name) = path.strip_suffix("/tags/list") {
         return Ok((name, UncheckedObject::Tags));
     }
-    let at = |word: &str| path.rfind(word).map(|index| (index, word.len()));
-    let words = ["/manifests/", "/blobs/", "/referrers/"];
-    let last = words.iter().filter_map(|word| at(word)).max();
-    let Some((index, length)) = last else {
+    let last = path.rmatch_indices('/').find_map(|(index, _)| {
+        let object = match path[index + 1..].split_once('/')? {
+            ("manifests", reference) => UncheckedObject::Manifest(reference),
+            ("blobs", digest) => UncheckedObject::Blob(digest),
+            ("referrers", digest) => UncheckedObject::Referrers(digest),
+            _ => return None,
+        };
+        Some((&path[..index], object))
+    });
+    last.ok_or_else(|| {
         let message = "the path is neither a manifest's, a blob's, tags/list nor referrers";
-        return Err(RegistryRefusal::new(
-            StatusCode::NOT_FOUND,
-            OciErrorCode::Unsupported,
-            message,
-        ));
-    };
-    let (name, word, rest) = (
-        &path[..index],
-        &path[index..index + length],
-        &path[index + length..],
-    );
-    Ok((
-        name,
-        match word {
-            "/manifests/" => UncheckedObject::Manifest(rest),
-            "/blobs/" => UncheckedObject::Blob(rest),
-            _ => UncheckedObject::Referrers(rest),
-        },
-    ))
+        RegistryRefusal::new(StatusCode::NOT_FOUND, OciErrorCode::Unsupported, message)
+    })
 }
 
 impl UncheckedObject<'_> {

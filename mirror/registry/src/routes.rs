@@ -3,30 +3,30 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::HeaderValue;
-use axum::middleware::from_fn_with_state;
+use axum::http::{HeaderName, HeaderValue};
 use axum::routing::any;
 use axum::{Extension, Router};
-use darner_mirror_frontend::layers::admission::{AdmissionRule, admit};
 use darner_mirror_frontend::layers::metrics::RequestKind;
 use http::Response;
 use tower::util::MapResponseLayer;
 
 use crate::entries::{MayHideLogin, MirrorEntry};
-use crate::identify::{Proxied, identify, refuse_busy};
+use crate::identify::Proxied;
 use crate::no_content::{ping, unknown_path};
 use crate::{RegistryFront, holders, logins, serve};
+
+const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
 
 impl RegistryFront {
     /// The routes at the mirror's own address.
     pub fn routes(self: &Arc<Self>) -> Router {
         let with_entry = |routes: Router<_>, (path, entry)| {
-            routes.nest(path, self.distribution_api().layer(Extension(entry)))
+            routes.nest(path, Self::distribution_api().layer(Extension(entry)))
         };
         let entries = || {
             MirrorEntry::PATHS
                 .into_iter()
-                .fold(self.distribution_api(), with_entry)
+                .fold(Self::distribution_api(), with_entry)
         };
         let routes = entries()
             .nest(MayHideLogin::PATH, entries().layer(Extension(MayHideLogin)))
@@ -38,29 +38,17 @@ impl RegistryFront {
 
     /// The routes for clients of the forward proxy.
     pub fn proxied_routes(self: &Arc<Self>) -> Router {
-        self.with_common_layers(self.distribution_api().layer(Extension(Proxied)))
+        self.with_common_layers(Self::distribution_api().layer(Extension(Proxied)))
     }
 
-    pub(crate) fn distribution_api(self: &Arc<Self>) -> Router<Arc<Self>> {
-        let admission = AdmissionRule {
-            accounting: self.accounting.clone(),
-            refuse: refuse_busy,
-        };
-        // A request passes these from the first to the last.
-        let layers = (
-            from_fn_with_state(self.clone(), identify),
-            from_fn_with_state(admission, admit),
-        );
+    pub(crate) fn distribution_api() -> Router<Arc<Self>> {
         Router::new()
             .route("/v2", any(ping))
             .route("/v2/", any(ping))
             // A repository's name has slashes, so one route stands for these four:
             //   /v2/{name}/manifests/{reference}    /v2/{name}/tags/list
             //   /v2/{name}/blobs/{digest}           /v2/{name}/referrers/{digest}
-            .route(
-                "/v2/{*name_and_object}",
-                any(serve::serve).with_state(()).layer(layers),
-            )
+            .route("/v2/{*name_and_object}", any(serve::serve))
             .fallback(unknown_path)
     }
 
@@ -74,10 +62,9 @@ impl RegistryFront {
 
 /// Every response has the API's version, and is counted.
 fn mark_response(mut response: Response<Body>) -> Response<Body> {
-    response.headers_mut().insert(
-        "docker-distribution-api-version",
-        HeaderValue::from_static("registry/2.0"),
-    );
+    response
+        .headers_mut()
+        .insert(API_VERSION, HeaderValue::from_static("registry/2.0"));
     response.extensions_mut().get_or_insert(RequestKind::Other);
     response
 }

@@ -3,7 +3,11 @@
 //! The header `X-Darner-Source` names the source of the first byte: `store`, `peer`, `seed` or `upstream`. It is
 //! missing for a `HEAD` of a blob that is known but not held.
 
+use std::sync::Arc;
+
+use axum::Extension;
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
@@ -11,8 +15,9 @@ use darner_mirror_content::{
     Caller, CallerKind, ClientKind, Descriptor, Freshness, ManifestBytes, OpenError, ResolveError,
 };
 use darner_mirror_frontend::layers::metrics::RequestFailure;
-use darner_mirror_frontend::layers::pulls;
+use darner_mirror_frontend::layers::{BUSY, admission, pulls};
 use darner_mirror_frontend::respond::{self, ContentCall, Reply, conditions, insert};
+use darner_mirror_http::BodyOutlet;
 use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, LookupFailure, RegistryOutage, ResolveTarget};
@@ -20,29 +25,31 @@ use darner_proto::pulls::PullProblem;
 use darner_proto::timeouts;
 use tokio::time::Instant;
 
-use crate::RegistryFront;
 use crate::call::RegistryCall;
 use crate::identify::IdentifiedRequest;
+use crate::logins::SentLogin;
 use crate::refusal::RegistryRefusal;
 use crate::request::{self, ContentRequest, KnownRegistries, RequestedObject};
+use crate::{RegistryFront, challenge, staying};
 
 pub(crate) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
 const REMOVED: &str = r#"299 - "the registry has removed this; it is the last known version""#;
 
-pub(crate) async fn serve(request: Request<Body>) -> Response<Body> {
-    let (parts, _) = request.into_parts();
-    let identified = IdentifiedRequest::of(&parts);
-    let front = &identified.front;
-    let call = identified.call(&parts);
-    let reply = front.serve_at_entry(&call).await;
-    front
-        .complete(
-            &parts,
-            &call,
-            reply.unwrap_or_else(RegistryRefusal::into_reply),
-        )
-        .await
+pub(crate) async fn serve(
+    State(front): State<Arc<RegistryFront>>,
+    Extension(outlet): Extension<BodyOutlet>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (mut parts, _) = request.into_parts();
+    let parsed = request::check_method(&parts.method, &parts.headers)
+        .and_then(|()| request::parse(&parts.uri, front.registries()));
+    let identified = match parsed {
+        Ok(request) => IdentifiedRequest::new(&front, &mut parts, request, outlet),
+        Err(refusal) => return front.refuse_unparsed(&parts, refusal),
+    };
+    let response = front.answer_call(&parts, &identified.call(&parts)).await;
+    identified.describe(response)
 }
 
 impl RegistryCall<'_> {
@@ -57,8 +64,27 @@ impl RegistryCall<'_> {
 }
 
 impl RegistryFront {
+    async fn answer_call(&self, parts: &Parts, call: &RegistryCall<'_>) -> Response<Body> {
+        if let SentLogin::Invalid = call.sent {
+            let challenge = challenge::for_new_token(parts, call.issues_tokens);
+            return self.complete(parts, call, challenge.into()).await;
+        }
+        let Some(permit) = self.accounting.admit(call.pull).await else {
+            call.record_problem(PullProblem::Busy, BUSY);
+            return if self.stays(call) {
+                staying::busy().response
+            } else {
+                call.unavailable(BUSY).into_response()
+            };
+        };
+        let reply = self.serve_at_entry(call).await;
+        let reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
+        let response = self.complete(parts, call, reply).await;
+        admission::hold(response, call.outlet, Some(permit))
+    }
+
     /// Adds the mirror's challenge to a 401, and applies the client's conditions.
-    pub(crate) async fn complete(
+    async fn complete(
         &self,
         parts: &Parts,
         call: &RegistryCall<'_>,
@@ -237,7 +263,7 @@ impl RegistryFront {
         let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
         if wants_all && !conditions::is_known(call.headers, &described) {
             self.prefetcher
-                .blob_requested(blob, self.caller(call), client);
+                .blob_requested(blob, || self.caller(call), client);
         }
         let content_call = ContentCall {
             method: call.method,
@@ -411,8 +437,8 @@ fn describe(content: &Descriptor, media_type: &str) -> HeaderMap {
     // Upstream's media type may contain characters that a header cannot.
     let media_type = HeaderValue::try_from(media_type).unwrap_or(HeaderValue::from_static(BYTES));
     let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, media_type)]);
-    let digest = content.registry_digest();
-    insert(&mut headers, CONTENT_DIGEST, digest.to_string());
-    insert(&mut headers, header::ETAG, format!("\"{digest}\""));
+    let digest = content.registry_digest().to_string();
+    insert(&mut headers, header::ETAG, ["\"", &digest, "\""].concat());
+    insert(&mut headers, CONTENT_DIGEST, digest);
     headers
 }

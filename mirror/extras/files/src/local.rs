@@ -18,12 +18,10 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, header};
-use axum::middleware::from_fn_with_state;
-use axum::response::IntoResponse as _;
 use axum::routing::any;
 use axum::{Extension, Router};
 use darner_mirror_frontend::layers::BUSY;
-use darner_mirror_frontend::layers::admission::{AdmissionRule, admit};
+use darner_mirror_frontend::layers::admission::hold;
 use darner_mirror_frontend::operator::has_local_host_header;
 use darner_mirror_frontend::refusal::TextRefusal;
 use darner_mirror_frontend::subtree::subtree;
@@ -61,16 +59,14 @@ impl FileFront {
                 any(async move || TextRefusal::new(StatusCode::FORBIDDEN, message)),
             );
         }
-        let admission = AdmissionRule {
-            accounting: self.accounting.clone(),
-            refuse: |_| TextRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY).into_response(),
-        };
         let serve = async |State(front): State<Arc<Self>>, Extension(outlet), request| {
-            front.serve_local(request, &outlet).await
+            let busy = || TextRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY);
+            let permit = front.accounting.admit(None).await.ok_or_else(busy)?;
+            let response = front.serve_local(request, &outlet).await;
+            response.map(|response| hold(response, &outlet, Some(permit)))
         };
         let routes = subtree(PATH, any(serve).with_state(Arc::new(self.clone())));
-        self.accounting
-            .observe(routes.route_layer(from_fn_with_state(admission, admit)))
+        self.accounting.observe(routes)
     }
 
     async fn serve_local(

@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
 use axum::body::Body;
-use axum::extract::State;
-use axum::middleware::Next;
 use darner_mirror_content::Bottleneck;
 use darner_mirror_content::observer::ObservedRequest;
 use darner_mirror_http::{BodyOutlet, UntilSent};
 use darner_mirror_limits::requests::MAX_QUEUED;
-use http::request::Parts;
-use http::{Request, Response};
+use http::Response;
 use http_body::Body as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -21,30 +17,6 @@ use super::metrics::RequestFailure;
 
 /// Smaller responses need no permit: even one for each connection takes little memory.
 const SMALL: u64 = 16 << 10;
-
-/// The state of the layer [`admit`].
-#[derive(Debug, Clone)]
-pub struct AdmissionRule {
-    pub accounting: Arc<RequestAccounting>,
-    /// Responds to a request that got no permit, in the form that its client understands.
-    pub refuse: fn(Parts) -> Response<Body>,
-}
-
-pub async fn admit(
-    State(rule): State<AdmissionRule>,
-    Extension(outlet): Extension<BodyOutlet>,
-    request: Request<Body>,
-    next: Next,
-) -> Response<Body> {
-    let pull = request
-        .extensions()
-        .get::<Arc<dyn ObservedRequest>>()
-        .cloned();
-    match rule.accounting.admit(pull.as_deref()).await {
-        Some(permit) => hold(next.run(request).await, &outlet, Some(permit)),
-        None => (rule.refuse)(request.into_parts().0),
-    }
-}
 
 impl RequestAccounting {
     /// Waits for a permit; `None` if none is available in time.

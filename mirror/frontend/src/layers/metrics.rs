@@ -193,11 +193,11 @@ impl RequestMetrics {
         let source = source?;
         let headers = response.headers_mut();
         headers.insert(SOURCE, HeaderValue::from_static(source.as_str()));
-        let milliseconds = elapsed.as_secs_f64() * 1000.0;
+        let tenths_of_ms = (elapsed.as_micros() + 50) / 100;
         insert(
             headers,
             SERVER_TIMING,
-            format!("first;dur={milliseconds:.1}"),
+            format!("first;dur={}.{}", tenths_of_ms / 10, tenths_of_ms % 10),
         );
         self.first_byte(source, elapsed);
         TraceParent::current().text("darner.source", source.as_str());

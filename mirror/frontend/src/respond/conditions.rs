@@ -17,11 +17,9 @@ pub fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
             tags(request, header::IF_NONE_MATCH).any(|one| one == "*" || bare(one) == bare(tag))
         });
     }
-    let since = date(request, header::IF_MODIFIED_SINCE);
-    let modified = date(file_headers, header::LAST_MODIFIED);
-    since
-        .zip(modified)
-        .is_some_and(|(since, modified)| modified <= since)
+    date(request, header::IF_MODIFIED_SINCE).is_some_and(|since| {
+        date(file_headers, header::LAST_MODIFIED).is_some_and(|modified| modified <= since)
+    })
 }
 
 /// Whether the client demands another version than the one that the headers in `file_headers` describe
