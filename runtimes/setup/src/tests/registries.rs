@@ -85,7 +85,7 @@ async fn named_registry_is_added_to_the_defaults() {
     sandbox.set_up(&options(&[])).await.unwrap();
     sandbox.set_up(&named).await.unwrap();
     assert!(sandbox.read(EVERY).contains(MIRROR));
-    assert!(sandbox.read(HUB).contains(MIRROR));
+    assert!(!sandbox.path(HUB).exists(), "every one is enough");
     assert!(sandbox.read("/etc/docker/daemon.json").contains(MIRROR));
     let drop_in: toml::Table = sandbox.read(DROP_IN).parse().unwrap();
     let tables = drop_in["registry"].as_array().unwrap();
@@ -156,22 +156,4 @@ async fn a_login_that_is_added_later_is_reported_until_the_next_run() {
     assert!(is_reported());
     sandbox.set_up(&options(&[])).await.unwrap();
     assert!(!is_reported());
-}
-
-#[tokio::test]
-async fn containerd_needs_no_redirect_to_try_a_named_registry() {
-    let sandbox = Sandbox::new(WITH_DIRECTORIES);
-    let before = sandbox.snapshot();
-    let named = SetupOptions {
-        only: false,
-        ..options(&["harbor.example"])
-    };
-    sandbox.set_up(&named).await.unwrap();
-    let own = sandbox.read("/etc/containerd/certs.d/harbor.example/hosts.toml");
-    let hosts = Vec::from_iter(own.lines().filter_map(|it| it.strip_prefix("[host.")));
-    let expected = [&format!("{MIRROR}/first"), "https://harbor.example", MIRROR];
-    assert_eq!(hosts, expected.map(|it| format!("\"{it}\"]")));
-    assert!(sandbox.read(EVERY).contains("/redirect"));
-    sandbox.tear_down().unwrap();
-    assert_eq!(sandbox.snapshot(), before);
 }

@@ -3,8 +3,7 @@
 //! The mirror comes first, and all else stays: the hosts that are asked, their order, and what is trusted. A new file hides
 //! what applied to its registries before, so it repeats that. Where the mirror would go around a host, it is left out.
 //!
-//! A registry that the user names gets a directory of its own, where containerd needs no redirect to try it. So does one with a login
-//! in containerd's settings, with the entry [`DIGESTS`].
+//! A registry with a login in containerd's settings gets a directory of its own, with the entry [`DIGESTS`].
 //!
 //! A `hosts.toml` is not adopted if it has headers or a host with only one of `pull` and `resolve`, or if it is in
 //! `_default` and names other hosts. containerd 1.x ignores a file without a `[host]` table, so adoption puts its `server`
@@ -64,17 +63,20 @@ impl HostFilePlanner<'_> {
                 .into_iter()
                 .chain(later),
         );
-        let own = theirs.iter().filter(|it| !it.is_default());
-        let own = own.map(|it| it.registry.as_str());
-        let unnamed = Vec::from_iter(own.chain(self.logins_under_default(&root, &theirs)));
-        let mut registries = self.options.names(unnamed.iter().copied());
-        if !self.options.only {
-            // A foreign `_default` already decides the hosts of a named registry.
-            if self.sends_credentials && theirs.iter().any(RegistryDirectory::is_default) {
-                registries.truncate(unnamed.len());
-            }
-            registries.push(DEFAULT_DIRECTORY);
-        }
+        let named = self.options.registries.iter().map(|name| name.as_str());
+        let registries: Vec<_> = if self.options.only {
+            named.collect()
+        } else {
+            let own = theirs.iter().filter(|it| !it.is_default());
+            own.map(|it| it.registry.as_str())
+                .chain(self.logins_under_default(&root, &theirs))
+                .chain(
+                    self.same_for_all()
+                        .filter(|name| theirs.iter().all(|it| it.registry != *name)),
+                )
+                .chain([DEFAULT_DIRECTORY])
+                .collect()
+        };
         let mut plan = HostFilePlan::default();
         // Why a new `_default` would hide files that are not repeated.
         let mut hidden = self.unseen_root();
@@ -100,6 +102,16 @@ impl HostFilePlanner<'_> {
             }
         }
         plan
+    }
+
+    /// The registries that need a directory of their own, since the mirror does not know that it may resolve their tags.
+    fn same_for_all(&self) -> impl Iterator<Item = &str> {
+        let names = self
+            .options
+            .same_for_all
+            .iter()
+            .filter(|_| !self.sends_credentials);
+        names.map(RegistryName::as_str)
     }
 
     fn logins_that_may_change_tags(&self) -> impl Iterator<Item = &str> {
