@@ -212,7 +212,7 @@ impl RegistryFront {
     }
 
     /// The reply in place of `content`, if that is a held tag and the runtime is to try the registry first.
-    pub(crate) fn send_to_registry(
+    pub(crate) async fn send_to_registry(
         &self,
         call: &RegistryCall<'_>,
         content: &Descriptor,
@@ -239,7 +239,7 @@ impl RegistryFront {
         call.pull
             .inspect(|pull| pull.explain(ResolutionReason::SentToRegistry));
         self.follow_own_try(call, content.is_private());
-        if self.would_skip_needed_try(call) {
+        if Box::pin(self.would_skip_needed_try(call)).await {
             return Some(Err(call.unavailable(&format!(
                 "the mirror's DNS, proxy or CAs fail for {0}, and this containerd cannot be sent there before it gets a held tag. \
                  If the registry is down, add {0} to assume_down {1}",
@@ -271,15 +271,15 @@ impl RegistryFront {
     }
 
     /// Whether the runtime may reach a registry that the mirror does not, and may refuse the redirect there.
-    fn would_skip_needed_try(&self, call: &RegistryCall<'_>) -> bool {
+    async fn would_skip_needed_try(&self, call: &RegistryCall<'_>) -> bool {
         let registry = &call.request.repository.registry;
-        call.entry == MirrorEntry::Redirecting
+        let may_refuse = call.entry == MirrorEntry::Redirecting
             && screens_redirects(call.agent())
-            && !is_built_in(registry)
-            && self.upstreams.get(registry).is_some_and(|it| {
-                let status = it.status(None);
-                status.may_fail_here_alone && !status.has_public_address
-            })
+            && !is_built_in(registry);
+        match self.upstreams.get(registry).filter(|_| may_refuse) {
+            Some(upstream) => upstream.may_work_at_private_address().await,
+            None => false,
+        }
     }
 
     fn follow_own_try(&self, call: &RegistryCall<'_>, is_private: bool) {

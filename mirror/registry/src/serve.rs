@@ -142,7 +142,7 @@ impl RegistryFront {
         }
         match resolved {
             Ok(content) => {
-                if let Some(reply) = self.send_to_registry(call, &content) {
+                if let Some(reply) = self.send_to_registry(call, &content).await {
                     return reply;
                 }
                 self.record_lookup(call, &content, asked_at.elapsed());

@@ -33,10 +33,6 @@ pub struct RegistryStatus {
     pub is_failing: bool,
     /// Whether it has ever sent this node content or a challenge, also before a restart.
     pub has_answered: bool,
-    /// Whether the last connection has failed at this node's DNS, proxy or CAs, and `assume_down` does not name the registry.
-    pub may_fail_here_alone: bool,
-    /// Whether the registry's name had only public addresses when it was last resolved.
-    pub has_public_address: bool,
 }
 
 /// A host that this node cannot connect to, although it can connect to the registry.
@@ -65,8 +61,6 @@ impl Upstream {
         let (is_cut_off, responded_at) = (hosts.is_cut_off(), hosts.responded_at());
         let events = [TrafficEvent::ContentServed, TrafficEvent::ContentRefused];
         let [served_at, refused_at] = events.map(|it| transport.traffic.last(it));
-        let health = self.inner.registry.health.last();
-        let failure = hosts.failing().and_then(|it| it.failure());
         RegistryStatus {
             is_cut_off,
             served_at: served_at.max(refused_at),
@@ -77,12 +71,24 @@ impl Upstream {
             limited_for: failures.limited_for(&repository),
             missing_host: hosts.missing(),
             is_out_of_reach: self.inner.setup.is_unnamed && responded_at.is_none(),
-            health,
+            health: self.inner.registry.health.last(),
             is_failing: self.inner.registry.health.is_failing(served_at),
             has_answered: self.inner.registry.health.has_answered(),
-            may_fail_here_alone: failure.is_some_and(|(cause, _)| cause.may_be_local())
-                && health != RegistryHealth::Down(DownCause::Assumed),
-            has_public_address: transport.pool.guard().is_public(),
+        }
+    }
+
+    /// Whether the last connection has failed at this node's own DNS, proxy or CAs, and the registry may have a private address.
+    pub async fn may_work_at_private_address(&self) -> bool {
+        if self.inner.registry.transport.pool.guard().is_public() {
+            return false;
+        }
+        match self.contacts().failing().and_then(|it| it.failure()) {
+            Some((ConnectCause::UnknownName | ConnectCause::UnknownAuthority, _)) => {
+                self.status(None).health != RegistryHealth::Down(DownCause::Assumed)
+            }
+            // A working proxy may report that the registry is down.
+            Some((ConnectCause::Proxy, _)) => !self.probe().await.is_down(),
+            _ => false,
         }
     }
 

@@ -63,14 +63,6 @@ impl ConnectCause {
         )
     }
 
-    /// Whether another program on this node may connect, with its own DNS, proxy or CAs.
-    pub(crate) fn may_be_local(self) -> bool {
-        matches!(
-            self,
-            Self::UnknownName | Self::Proxy | Self::UnknownAuthority
-        )
-    }
-
     /// The cause and its remedy. A host that `was_reached` before needs no other settings.
     pub(super) fn explain(self, hosts: &str, was_reached: bool) -> String {
         let on_the_way = if was_reached {
