@@ -227,7 +227,14 @@ fn own_challenge(parts: &Parts, path: &str, more: &str) -> Option<HeaderValue> {
     parse_address(host.to_owned())
         .or_else(|_| parse_address(format!("{host}:1")))
         .ok()?;
-    let scheme = PeerCaller::scheme_of(&parts.extensions);
+    // With containerd's image store, Docker fetches tokens without the CA of `hosts.toml`. It sends a mirror no credentials.
+    let agent = parts.headers.get(header::USER_AGENT);
+    let agent = agent.and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let scheme = if agent.starts_with("docker/") && agent.contains(" containerd-client/") {
+        "http"
+    } else {
+        PeerCaller::scheme_of(&parts.extensions)
+    };
     let text = format!(r#"Bearer realm="{scheme}://{host}{path}",service="{SERVICE}"{more}"#);
     text.try_into().ok()
 }
@@ -244,13 +251,19 @@ mod tests {
         let of = |request: axum::http::request::Builder| {
             own_challenge(&request.body(()).unwrap().into_parts().0, "/token", "")
         };
-        let expected = |url| format!(r#"Bearer realm="{url}/token",service="darner""#);
+        let expected = |url: &str| format!(r#"Bearer realm="{url}/token",service="darner""#);
         assert_eq!(
             of(at("127.0.0.1:7420")).unwrap(),
             expected("http://127.0.0.1:7420")
         );
         let secured = at("[::1]").extension(PeerCaller::Anonymous);
         assert_eq!(of(secured).unwrap(), expected("https://[::1]"));
+        for (store, scheme) in [(" containerd-client/2.1.9", "http"), ("", "https")] {
+            let agent = format!("docker/28.5.2 go/go1.25.1{store} storage-driver/overlayfs");
+            let docker = at("[::1]").header(header::USER_AGENT, agent);
+            let realm = of(docker.extension(PeerCaller::Anonymous)).unwrap();
+            assert_eq!(realm, expected(&format!("{scheme}://[::1]")));
+        }
         for host in ["a\"b", "evil.test/x", "a b"] {
             assert_eq!(of(at(host)), None, "{host}");
         }
