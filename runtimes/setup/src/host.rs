@@ -275,7 +275,7 @@ impl HostRoot {
         ProgramVersion::find(&String::from_utf8_lossy(&printed.stdout))
     }
 
-    /// The running processes with this name; none below another root.
+    /// The running processes with this name, without those in containers; none below another root.
     pub(crate) fn processes(&self, name: &str) -> Vec<i32> {
         if !self.is_running() {
             return Vec::new();
@@ -303,6 +303,14 @@ impl HostRoot {
 fn is_process(pid: i32, name: &str) -> bool {
     let printed = fs::read_to_string(format!("/proc/{pid}/comm"));
     printed.is_ok_and(|printed| printed.trim() == name)
+        && namespace_depth(&pid.to_string()) == namespace_depth("self")
+}
+
+/// A process has one id in its PID namespace, and one in each namespace above that.
+fn namespace_depth(process: &str) -> Option<usize> {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let ids = status.lines().find_map(|it| it.strip_prefix("NSpid:"))?;
+    Some(ids.split_whitespace().count())
 }
 
 /// Whether a user other than root and the current one can replace files in a directory.

@@ -165,7 +165,7 @@ pub(super) fn targets(
     targets.notes.extend(
         options
             .note_on_tags(cost)
-            .filter(|_| reads_host_files(version)),
+            .filter(|_| reads_host_files(version) && store != Some(false)),
     );
     targets.notes.extend(skipped_mirrors(&settings, options));
     if has_key {
