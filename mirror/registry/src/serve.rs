@@ -428,7 +428,7 @@ pub(crate) fn place_of_outage_files() -> &'static str {
     if darner_service::kubernetes::is_in_pod() {
         "in the ConfigMap darner-outage"
     } else {
-        "in /etc/darner-outage"
+        "in /etc/darner-outage on every node"
     }
 }
 

@@ -68,7 +68,7 @@ impl Obstacle {
             ("mirrors", "", "mirrors")
         };
         let list = &*format!(
-            "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all {nodes}, or without a restart to the ConfigMap or file for outages"
+            "add \"{repository}\" to [registry] open_in_outage (the chart's openInOutage) on all {nodes}, or without a restart to the ConfigMap darner-outage or to /etc/darner-outage on those hosts"
         );
         let mut preheat = format!("run darner preheat {}{to}", found.text);
         if found.is_private {
