@@ -4,13 +4,13 @@
 //! the holders. It uses their answers only if its own [probe](darner_mirror_upstream::Upstream::probe) finds the registry
 //! down, and a holder answers only if its probe does too. No credential counts, since cloud registries give each node its own.
 //!
+//! Even while the registry works, a mirror can learn when a holder has pulled a listed tag or found a listed name deleted. It can also
+//! learn up to three listed names, which nodes share for their probes. A scheduler sees the digests that nodes search for in vain.
+//!
+//! If the Harbor projects of all images that a node knows have been deleted, that node may find the registry down.
+//!
 //! | module | its job |
 //! |---|---|
-//!
-//! At any time, a mirror can learn when a holder has pulled a listed tag or found a listed name deleted, and up to three listed names,
-//! which nodes share for their probes. A scheduler sees the digests that nodes search for in vain. A node whose known images have all
-//! been deleted with their Harbor projects may find that registry down.
-
 //! | [`search`] | finds and asks the holders |
 //! | [`holder`] | what this node may give out |
 //! | [`give`] | reads that, for a peer or for this node's client |

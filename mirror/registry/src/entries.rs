@@ -7,8 +7,8 @@
 //! A runtime does not come back from every failure. containerd before 2.3 waits for ever at a registry that hangs, and every version
 //! takes a maintenance page with status 200 for the manifest. In those cases the first entry serves the held tag.
 //!
-//! Newer containerd follows no redirect to a private address, and comes to the last entry without a try. If the failure may be the
-//! mirror's alone, both entries therefore refuse, and containerd ends at the registry.
+//! Newer containerd follows no redirect to a private address, so it comes to the last entry without having tried the registry. If only
+//! the mirror's DNS, proxy or CAs may have failed, both entries therefore refuse, and containerd falls back to the registry.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -241,7 +241,7 @@ impl RegistryFront {
         self.follow_own_try(call, content.is_private());
         if Box::pin(self.would_skip_needed_try(call)).await {
             return Some(Err(call.unavailable(&format!(
-                "the mirror's DNS, proxy or CAs fail for {0}, and this containerd cannot be sent there before it gets a held tag. \
+                "the mirror's DNS, proxy or CAs fail for {0}, and this containerd may refuse a redirect there, so a held tag could be outdated. \
                  If the registry is down, add {0} to assume_down {1}",
                 repository.registry,
                 place_of_outage_files()
