@@ -23,6 +23,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::members::Members;
 use crate::membership::{MAX_MIRRORS, MemberKey};
 use crate::pulls::traffic_rows::{NewTraffic, TrafficCounts};
+use crate::sort;
 use crate::time::now;
 
 pub mod history;
@@ -413,7 +414,7 @@ impl CounterBoard {
             })
         });
         let mut gone: Vec<_> = gone.collect();
-        gone.sort_by_key(|gone| Reverse(gone.since_ms));
+        sort::by_key(&mut gone, |gone| Reverse(gone.since_ms));
         gone
     }
 

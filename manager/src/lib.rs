@@ -37,6 +37,7 @@ pub mod removals;
 pub mod rpc;
 pub mod server;
 mod sites;
+mod sort;
 pub mod swarms;
 mod time;
 pub mod users;

@@ -10,6 +10,8 @@ use darner_proto::sites::{MAX_REPORTED_SITES, MAX_SITES, REPEAT_INTERVAL, SiteFi
 use darner_proto::wire;
 use parking_lot::Mutex;
 
+use crate::sort;
+
 /// A site may call several relays.
 const MAX_ENTRIES: usize = 4 * MAX_SITES;
 const EXPIRY_MS: u64 = 3 * 1000 * REPEAT_INTERVAL.as_secs();
@@ -89,7 +91,7 @@ impl ReportedSites {
     pub(crate) fn recently_refused(&self, now_ms: u64) -> Vec<SiteInfo> {
         let mut sites = self.list(now_ms);
         sites.retain(|it| is_within(it.last_refusal_ms, RECENT_REFUSAL_MS, now_ms));
-        sites.sort_by_key(|it| std::cmp::Reverse(it.last_refusal_ms));
+        sort::by_key(&mut sites, |it| std::cmp::Reverse(it.last_refusal_ms));
         sites
     }
 }

@@ -17,6 +17,7 @@ use ipnet::IpNet;
 
 use super::passwords::RegistryPasswords;
 use super::rules;
+use crate::sort;
 
 /// The cluster of hosts that match no other.
 pub const DEFAULT: &str = "default";
@@ -113,7 +114,7 @@ impl ClusterSet {
         let default_rules = default_rules
             .first()
             .map(|cluster| cluster.rule_set.clone());
-        clusters.sort_by(|one, other| {
+        sort::by(&mut clusters, |one, other| {
             let key = |cluster: &CompiledCluster| (cluster.position, cluster.name.clone());
             key(one).cmp(&key(other))
         });

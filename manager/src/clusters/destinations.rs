@@ -1,16 +1,16 @@
 //! Where the rules send clients' credentials, so that the audit log can name each change. In the line with the whole document, a
 //! new host is easily missed. Pure.
 
-use std::collections::BTreeSet;
-
 use darner_api::clusters::NodeRules;
 use darner_proto::pattern::RegistryPattern;
 use darner_service::config::known_url;
 
+use crate::sort;
+
 /// An action and a sentence for each registry whose credentials go elsewhere with the rules `after`.
 pub(super) fn changes(before: &NodeRules, after: &NodeRules) -> Vec<(&'static str, String)> {
     let rules = before.upstreams.iter().chain(&after.upstreams);
-    let names: BTreeSet<_> = rules.map(|rule| rule.registry.as_str()).collect();
+    let names = sort::distinct(rules.map(|rule| rule.registry.as_str()));
     let changes = names.into_iter().filter_map(|name| {
         let (from, to) = (destination(before, name), destination(after, name));
         (from != to)

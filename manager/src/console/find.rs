@@ -18,6 +18,7 @@ use crate::operations::page::Page;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 use crate::pulls::traffic_rows::FILE_HOSTS;
+use crate::sort;
 
 /// Results of each kind.
 const RESULTS: usize = 10;
@@ -143,7 +144,7 @@ async fn named_rows(
     let mut rows = Vec::new();
     for (kind, path, mut names) in kinds {
         names.retain(|name| name.to_lowercase().contains(&wanted.to_lowercase()));
-        names.sort_by_key(|name| name != wanted);
+        sort::by_key(&mut names, |name| name != wanted);
         for name in names.iter().take(RESULTS) {
             rows.push((html! { a href=(path.replace("{}", name)) { (name) } }, kind));
         }
@@ -169,7 +170,9 @@ fn matching_images(
         };
         found.extend(operations::images::list_reported(api, visit.authorized()?, query)?.items);
     }
-    found.sort_by(|a, b| (&a.repository, &a.digest).cmp(&(&b.repository, &b.digest)));
+    sort::by(&mut found, |a, b| {
+        (&a.repository, &a.digest).cmp(&(&b.repository, &b.digest))
+    });
     found.dedup_by(|a, b| a.repository == b.repository && a.digest == b.digest);
     Ok(found)
 }

@@ -1,7 +1,5 @@
 //! Jobs: create, list and follow them.
 
-use std::collections::BTreeMap;
-
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderValue;
@@ -24,6 +22,7 @@ use crate::jobs::name_list;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 use crate::random;
+use crate::sort;
 
 /// Maximum number of items in a job's table: unfinished ones first, then failed ones.
 const ITEMS: usize = 500;
@@ -291,18 +290,18 @@ fn action_buttons(visit: &PageVisit, details: &ShownJob) -> Markup {
 }
 
 fn squares(details: &ShownJob) -> Vec<(String, Vec<Square>)> {
-    let mut rows: BTreeMap<u32, Vec<Square>> = BTreeMap::new();
-    for item in details.job.items.iter().take(SQUARES) {
-        rows.entry(item.image).or_default().push(Square {
+    let squares = details.job.items.iter().take(SQUARES).map(|item| {
+        let square = Square {
             name: format!("{}: {}", item.node, stage_name(item)),
             state: state_name(item),
             filled: match item.state {
                 ItemState::Done => 100,
                 _ => text::hundredths(item.held.bytes, item.held.total_bytes),
             },
-        });
-    }
-    let named = rows
+        };
+        (item.image, square)
+    });
+    let named = sort::groups(squares)
         .into_iter()
         .map(|(image, squares)| (image_of(details, image), squares));
     named.collect()
@@ -310,7 +309,7 @@ fn squares(details: &ShownJob) -> Vec<(String, Vec<Square>)> {
 
 fn items(details: &ShownJob) -> Markup {
     let mut items: Vec<&JobItem> = details.job.items.iter().collect();
-    items.sort_by_key(|item| match item.state {
+    sort::by_key(&mut items, |item| match item.state {
         ItemState::Running => 0,
         ItemState::Failed { .. } => 1,
         ItemState::Waiting { .. } => 2,

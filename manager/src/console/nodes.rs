@@ -25,6 +25,7 @@ use crate::operations::overview::{NodeCounters, NodeDetails, PastSpan};
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 use crate::pulls::traffic_rows::{TrafficScope, WeekTraffic};
+use crate::sort;
 
 const FILTERS: &[Filter] = &[
     Filter::text("id", "Id starts with", ""),
@@ -73,7 +74,7 @@ async fn all_rows(
     let read = |query| async { operations::members::nodes(api, visit.authorized()?, query).await };
     let mut all = schedulers(api, visit, &listing.query).await?;
     all.extend(listing.load_all(read).await?);
-    all.sort_by_key(|member| member.state);
+    sort::by_key(&mut all, |member| member.state);
     Ok(api.counters.with_state(|board| {
         let rows = all.into_iter().map(|member| NodeDetails {
             counted: key(&member).and_then(|key| NodeCounters::new(&key, board, week)),

@@ -13,6 +13,7 @@ use super::table::ConsoleTable;
 use super::text;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
+use crate::sort;
 
 const FILTERS: &[Filter] = &[Filter::text("name", "Name contains", "library/debian:12")];
 
@@ -59,7 +60,7 @@ async fn page(
         .get(&api, &visit, listing.query.name.clone())
         .await?;
     let mut images = forecast.items.clone();
-    images.sort_by_key(|it| it.verdict == OutageVerdict::Yes);
+    sort::by_key(&mut images, |it| it.verdict == OutageVerdict::Yes);
     let table = ConsoleTable::<ImageForecast>::new("Images")
         .column(
             "Image",

@@ -5,6 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytesize::ByteSize;
 use maud::{Markup, html};
 
+use crate::sort;
+
 pub(super) use crate::users::clock;
 
 /// Such as `34.5 MiB`.
@@ -74,7 +76,7 @@ pub(super) fn shares(parts: &[u64]) -> Vec<u64> {
         .map(|part| (u64::try_from(part / whole).unwrap_or(100), part % whole))
         .unzip();
     let mut largest: Vec<_> = (0..parts.len()).collect();
-    largest.sort_by_key(|at| std::cmp::Reverse(rests[*at]));
+    sort::by_key(&mut largest, |at| std::cmp::Reverse(rests[*at]));
     let missing = 100 - shares.iter().sum::<u64>();
     for at in largest
         .into_iter()

@@ -12,6 +12,7 @@ use super::{overview as first_page, text};
 use crate::operations::overview::{PastSpan, UpstreamInfo};
 use crate::operations::{self, Api};
 use crate::pulls::traffic_rows::FILE_HOSTS;
+use crate::sort;
 
 /// Registries with a chart: those with the most bytes.
 const CHARTS: usize = 12;
@@ -132,7 +133,7 @@ fn remaining_quota(upstream: &UpstreamInfo) -> String {
 }
 
 fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: Option<PastSpan>) -> Markup {
-    upstreams.sort_by_key(|upstream| std::cmp::Reverse(upstream.bytes));
+    sort::by_key(&mut upstreams, |upstream| std::cmp::Reverse(upstream.bytes));
     let charts = upstreams.iter().take(CHARTS).filter_map(|upstream| {
         let registry = upstream.registry.parse().ok()?;
         let history = |span| {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::history::{ChartSpan, Point};
 use super::{CLUSTER_TOTALS, NodeCounterTracker};
+use crate::sort;
 
 const FILE: &str = "traffic-history.json";
 const FORMAT: u64 = 1;
@@ -51,7 +52,7 @@ impl HistoryFile {
         let stored = serde_json::from_slice::<StoredHistory>(&bytes);
         let mut points = stored.map(|it| it.points).unwrap_or_default();
         points.retain(|(at, _)| (0..now).contains(at));
-        points.sort_unstable();
+        sort::by(&mut points, Ord::cmp);
         points.dedup_by_key(|(at, _)| *at);
         let mut board = counters.board.lock();
         for (at, totals) in points {

@@ -10,6 +10,8 @@ use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use serde_json::Value;
 
+use crate::sort;
+
 /// Maximum number of pushes in one notification; further ones are ignored.
 const MAX_PUSHES: usize = 256;
 
@@ -33,7 +35,7 @@ pub fn parse_pushes(kind: RegistryKind, body: &[u8]) -> Result<Vec<Push>, Invali
         RegistryKind::Distribution => distribution(&notification),
         RegistryKind::Github => github(&notification),
     }?;
-    pushes.sort();
+    sort::by(&mut pushes, Ord::cmp);
     pushes.dedup();
     Ok(pushes)
 }

@@ -16,7 +16,7 @@ mod repository;
 mod tests;
 mod warnings;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use darner_api::outage::{ImageForecast, OutageForecast, OutageVerdict};
@@ -28,6 +28,7 @@ use darner_proto::outage::scope::is_listed;
 
 use super::Visibility;
 use crate::membership::MemberKey;
+use crate::sort;
 use cluster::ClusterReports;
 use image::ImageCover;
 pub use kept::KeptReport;
@@ -128,13 +129,10 @@ pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
 
 /// Sorted by name. Clusters share nothing, so a name gets the worst result among those that have it.
 fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast> {
-    let mut clusters = BTreeMap::<&str, Vec<_>>::new();
-    for node in &question.nodes {
-        clusters.entry(&node.cluster).or_default().push(node);
-    }
+    let clusters = sort::groups(question.nodes.iter().map(|it| (it.cluster.as_str(), it)));
     let (wanted, mut names) = (question.name.as_deref(), Vec::new());
     let part = wanted.and_then(part_of_repository).unwrap_or_default();
-    for nodes in clusters.into_values() {
+    for (_, nodes) in clusters {
         names.extend(ClusterReports::new(nodes, question.now_ms).forecast(part));
     }
     let mut held: HashSet<_> = names.iter().map(|it| it.text.clone()).collect();
@@ -149,7 +147,7 @@ fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast> {
             });
         }
     }
-    names.sort_by_cached_key(|it| (it.text.clone(), it.rank()));
+    sort::by_cached_key(&mut names, |it| (it.text.clone(), it.rank()));
     names.dedup_by(|one, other| one.text == other.text);
     names
 }

@@ -21,6 +21,7 @@ use super::{ImageFilter, Visibility};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::membership::unheard::summarise;
 use crate::membership::{MemberKey, MemberRecord};
+use crate::sort;
 
 /// What a name stands for.
 #[derive(Debug)]
@@ -306,7 +307,7 @@ fn only_commit(
     held: impl Iterator<Item = Revision>,
 ) -> Result<Revision, Invalid> {
     let held = held.filter(|it| it.is_commit() && it.at(&model.revision) == *model);
-    let commits = Vec::from_iter(held.map(|it| it.revision).collect::<BTreeSet<_>>());
+    let commits = sort::distinct(held.map(|it| it.revision));
     match &commits[..] {
         _ if model.is_commit() || commits.is_empty() => Ok(model.clone()),
         [commit] if model.revision == hub::DEFAULT => Ok(model.at(commit)),
@@ -321,7 +322,7 @@ fn only_commit(
 }
 
 fn rollout_of(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -> ImageRollout {
-    items.sort_by_key(|it| it.state);
+    sort::by_key(&mut items, |it| it.state);
     let count = |state| items.iter().filter(|it| it.state == state).count();
     let (nodes, complete, pulling) = (
         items.len(),

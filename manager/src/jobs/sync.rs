@@ -13,6 +13,7 @@ use super::board::BoardEvent;
 use super::{Jobs, TargetNodes, rows};
 use crate::database::DatabaseError;
 use crate::database::poll::poll_every;
+use crate::sort;
 
 /// Interval between two rounds.
 const TICK: Duration = Duration::from_secs(1);
@@ -33,8 +34,7 @@ impl Jobs {
     /// from a manager that died. Without this its orders would be dropped and started again a
     /// moment later.
     pub(super) async fn load_reported_jobs(&self, reports: &[OrderReport]) {
-        let jobs: BTreeSet<_> = reports.iter().map(|report| &report.id.job).collect();
-        for id in jobs {
+        for id in sort::distinct(reports.iter().map(|report| &report.id.job)) {
             if self.shared.board.lock().get(id).is_some() {
                 continue;
             }

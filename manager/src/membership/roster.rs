@@ -11,6 +11,7 @@ use darner_proto::id::HostId;
 use darner_proto::trust::Trust;
 
 use super::{MAX_MIRRORS, MemberRecord};
+use crate::sort;
 
 /// The time for a restart or a reboot, in which a node is away and not down.
 pub const RESTART_MS: u64 = 5 * 60_000;
@@ -117,7 +118,7 @@ impl Roster {
             }
             by_age.push((!departure.has_left, departure.since_ms, id.clone()));
         }
-        by_age.sort();
+        sort::by(&mut by_age, Ord::cmp);
         for (counts, since_ms, id) in by_age {
             let is_expired = !counts && self.now.saturating_sub(since_ms) > LEFT_MS;
             if is_expired || self.departures.len() > MAX_MIRRORS {

@@ -10,6 +10,7 @@ use darner_api::members::NodePresence;
 use darner_proto::id::Host;
 
 use super::{MemberKey, MembershipState, NODE_ROLES};
+use crate::sort;
 
 /// How many nodes in each state a summary names.
 const MAX_NAMED: usize = 3;
@@ -82,11 +83,7 @@ impl MembershipState {
 pub fn summarise<'a, S: Ord + fmt::Display>(
     nodes: impl IntoIterator<Item = (S, &'a str)>,
 ) -> Option<String> {
-    let mut groups = BTreeMap::<S, Vec<&str>>::new();
-    for (state, name) in nodes {
-        groups.entry(state).or_default().push(name);
-    }
-    let groups = groups.into_iter().map(|(state, mut names)| {
+    let groups = sort::groups(nodes).into_iter().map(|(state, mut names)| {
         let count = names.len();
         names.truncate(MAX_NAMED);
         names.extend((count > MAX_NAMED).then_some("…"));

@@ -23,6 +23,7 @@ use crate::jobs::MAX_RUNNING;
 use crate::kubernetes::mirror_pods::PendingMirror;
 use crate::membership::roster::RESTART_MS;
 use crate::membership::{MemberKey, MembershipState};
+use crate::sort;
 
 pub(crate) mod metrics;
 
@@ -179,7 +180,7 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
         let what = "INSECURE: processes communicate in plain text and without authentication ([identity] insecure = true)";
         problems.push(Finding::note("insecure", "", what).page("/settings"));
     }
-    problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    sort::by_key(&mut problems, |problem| std::cmp::Reverse(problem.level));
     problems
 }
 
@@ -216,11 +217,13 @@ pub(crate) fn is_in_outage(api: &Api) -> bool {
 /// What members lack by their own judgement, the most frequent first, and notes last.
 fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = Finding> {
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
-    shortcomings.sort_by_key(|(it, members)| (is_note(&it.part), std::cmp::Reverse(members.len())));
+    sort::by_key(&mut shortcomings, |(it, members)| {
+        (is_note(&it.part), std::cmp::Reverse(members.len()))
+    });
     let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
     shortcomings.map(|(shortcoming, mut members)| {
         // Each role of one process reports the same.
-        members.sort_by(|one, other| one.id.cmp(&other.id));
+        sort::by(&mut members, |one, other| one.id.cmp(&other.id));
         members.dedup_by(|one, other| one.id == other.id);
         let what = format!("{}: {}", format_members(&members), shortcoming.reason);
         let page = match members[..] {

@@ -28,6 +28,7 @@ use crate::images::{
 };
 use crate::membership::MemberKey;
 use crate::membership::unheard::summarise;
+use crate::sort;
 use crate::users::credentials::ApiCaller;
 
 /// Maximum length of a name to filter by.
@@ -154,7 +155,7 @@ pub(crate) async fn nodes(
         Ok::<_, Problem>((image, holders))
     });
     let (image, mut holders) = found?;
-    holders.sort_by_key(sort_key);
+    sort::by_key(&mut holders, sort_key);
     let after = page.after();
     let rest = holders
         .into_iter()

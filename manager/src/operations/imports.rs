@@ -13,6 +13,7 @@ use super::page::Page;
 use super::problem::Problem;
 use super::roles::{Admin, Operator, Viewer};
 use crate::imports::ImportError;
+use crate::sort;
 
 /// The imported images, by name
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/imports", tag = "images", params(Page),
@@ -22,7 +23,7 @@ pub(crate) async fn list(api: &Api, _: Viewer, page: Page) -> Result<List<Import
     let cursor = |row: &ImportRow| format!("{} {}", row.name, row.digest);
     let mut rows = api.imports.rows();
     rows.retain(|row| Some(cursor(row)) > page.after);
-    rows.sort_by_cached_key(cursor);
+    sort::by_cached_key(&mut rows, cursor);
     rows.truncate(limit + 1);
     Ok(List::of(rows, limit, cursor))
 }

@@ -16,6 +16,7 @@ use crate::clusters::assignment::ClusterSet;
 use crate::database::members::departures;
 use crate::figures::CounterBoard;
 use crate::membership::{MemberKey, MemberRecord};
+use crate::sort;
 
 /// Maximum number of labels to filter by.
 const MAX_LABELS: usize = 32;
@@ -172,7 +173,7 @@ pub(super) fn select(
         let why = format!("cluster: there is none called {name:?}");
         return Err(Problem::bad_request(why));
     }
-    records.sort_by_key(|(record, _)| MemberKey::of(&record.host));
+    sort::by_key(&mut records, |(record, _)| MemberKey::of(&record.host));
     Ok((records, clusters))
 }
 

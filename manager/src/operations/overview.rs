@@ -1,7 +1,5 @@
 //! An overview of the cluster, and its registries and nodes: their present state from the nodes' counters, and the last week's traffic.
 
-use std::collections::BTreeSet;
-
 use axum::response::Response;
 use darner_api::members::MemberInfo;
 use darner_api::overview::{
@@ -9,7 +7,6 @@ use darner_api::overview::{
 };
 use darner_api::pulls::totals::TrafficSums;
 use darner_proto::id::{HostId, Role};
-use darner_proto::pattern::RegistryPattern;
 use darner_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +22,7 @@ use crate::figures::{CLUSTER_TOTALS, ClusterTraffic, CounterBoard};
 use crate::images::Visibility;
 use crate::membership::MemberKey;
 use crate::pulls::traffic_rows::{TrafficScope, WeekTraffic};
+use crate::sort;
 
 /// Maximum number of former nodes in the overview.
 const MAX_FORMER_MEMBERS: usize = 100;
@@ -343,7 +341,7 @@ fn running_versions(board: &CounterBoard) -> Vec<RunningVersion> {
     *counts.entry(darner_service::version::full()).or_default() += 1;
     let running = |(version, processes)| RunningVersion { version, processes };
     let mut versions: Vec<_> = counts.into_iter().map(running).collect();
-    versions.sort_by_key(|it| std::cmp::Reverse(it.processes));
+    sort::by_key(&mut versions, |it| std::cmp::Reverse(it.processes));
     versions.truncate(MAX_VERSIONS);
     versions
 }
@@ -351,7 +349,7 @@ fn running_versions(board: &CounterBoard) -> Vec<RunningVersion> {
 fn upstream_infos(board: &CounterBoard, week: &WeekTraffic) -> Vec<UpstreamInfo> {
     let quotas = board.quotas();
     let stored = week.by_name.keys().filter_map(|name| name.parse().ok());
-    let registries: BTreeSet<RegistryPattern> = stored.chain(board.registries().cloned()).collect();
+    let registries = sort::distinct(stored.chain(board.registries().cloned()));
     let infos = registries.iter().map(|registry| {
         let total = week.by_name.get(registry.as_str());
         let total = total.copied().unwrap_or_default();

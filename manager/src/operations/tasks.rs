@@ -21,6 +21,7 @@ use super::page::Page;
 use super::problem::Problem;
 use super::roles::Viewer;
 use crate::images::Visibility;
+use crate::sort;
 use crate::swarms::view::{RunningTask, RunningTaskDetails, SwarmsView};
 
 /// The parsed filters of a [`TaskQuery`].
@@ -197,7 +198,7 @@ fn topology(api: &Api, snapshot: &SwarmsView) -> Topology {
         .links
         .iter()
         .flat_map(|link| [&link.parent, &link.child]);
-    let ends: std::collections::BTreeSet<_> = ends.collect();
+    let ends = sort::distinct(ends);
     let nodes = api.members.with_state(|members| {
         let of = |role, id: &darner_proto::id::HostId| {
             members.get(&crate::membership::MemberKey {

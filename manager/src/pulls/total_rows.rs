@@ -9,8 +9,6 @@
 //! A period is widened to whole hours, and beyond eight days to whole days. Manifests and bypassed pulls are not part of
 //! the saving.
 
-use std::collections::BTreeSet;
-
 use darner_api::pulls::query::{
     DAILY_RETENTION_HOURS, DAY_HOURS, HOURLY_RETENTION_HOURS, TotalsPeriod,
 };
@@ -22,6 +20,7 @@ use sqlx::{AnyConnection, Row as _};
 use crate::database::batch::for_rows;
 use crate::database::conditions::{SqlValue, fetch};
 use crate::images::Visibility;
+use crate::sort;
 
 /// Names in the totals of one hour or day.
 pub const MAX_REPOSITORIES: u64 = 500;
@@ -75,7 +74,7 @@ pub(super) async fn add(
             hour - hour % hours
         });
         upsert(tx, hours, &sums).await?;
-        let changed: BTreeSet<_> = sums.iter().map(|sum| (sum.kind, sum.hour)).collect();
+        let changed = sort::distinct(sums.iter().map(|sum| (sum.kind, sum.hour)));
         for (kind, first_hour) in changed {
             merge_smallest(tx, kind, hours, first_hour).await?;
         }

@@ -8,6 +8,8 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, Role, TaskId};
 use darner_proto::swarms::{LinkView, PartView, Swarms as SchedulerReply, TaskView};
 
+use crate::sort;
+
 /// An overview of all running tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SwarmsView {
@@ -79,7 +81,7 @@ impl SwarmsView {
                 view,
             })
             .collect();
-        views.sort_by_key(|one| std::cmp::Reverse(one.view.participants));
+        sort::by_key(&mut views, |one| std::cmp::Reverse(one.view.participants));
         let links = links.into_iter().map(|((parent, child), tasks)| LinkView {
             parent,
             child,
@@ -140,7 +142,7 @@ impl RunningTaskDetails {
     /// The participants: seeds first, then by name.
     pub fn parts(&self) -> Vec<&PartView> {
         let mut parts: Vec<_> = self.view.parts.iter().collect();
-        parts.sort_by(|one, other| {
+        sort::by(&mut parts, |one, other| {
             let seed = |part: &PartView| part.role != Role::Seed;
             (seed(one), &one.host).cmp(&(seed(other), &other.host))
         });

@@ -7,6 +7,7 @@ use darner_service::values::show_rate;
 use serde_json::{Value, json};
 
 use crate::database::audit::AuditLine;
+use crate::sort;
 
 /// The values of a cluster's settings by their dotted names. A list has several.
 type SettingValues = BTreeMap<String, Vec<String>>;
@@ -31,7 +32,7 @@ pub(super) fn describe(line: &AuditLine, before: Option<&str>) -> Vec<String> {
 /// `None` unless both texts are settings.
 fn cluster_changes(before: &str, after: &str) -> Option<Vec<String>> {
     let (before, after) = (values_of(before)?, values_of(after)?);
-    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let names = sort::distinct(before.keys().chain(after.keys()));
     let changes = names.into_iter().filter_map(|name| {
         let [old, new] = [&before, &after].map(|it| it.get(name).map_or(&[][..], Vec::as_slice));
         (old != new).then(|| format!("{name}: {}", change(old, new)))

@@ -9,6 +9,7 @@ use super::{ListQuery, address, is_filter};
 use crate::console::layout::{ROWS, next_page_link};
 use crate::console::table::{ConsoleColumn, ConsoleTable, SortLink};
 use crate::operations::problem::Problem;
+use crate::sort;
 
 pub(super) const ORDER: &str = "order";
 
@@ -89,8 +90,8 @@ impl<Q> ListQuery<Q> {
         let mut columns = table.columns.iter();
         match columns.find_map(|it| Some((it.sort_key.as_ref()?, self.is_descending_by(it.name)?)))
         {
-            Some((key, true)) => all.sort_by_cached_key(|it| std::cmp::Reverse(key(it))),
-            Some((key, false)) => all.sort_by_cached_key(key),
+            Some((key, true)) => sort::by_cached_key(all, |it| std::cmp::Reverse(key(it))),
+            Some((key, false)) => sort::by_cached_key(all, key),
             None => return false,
         }
         true

@@ -11,6 +11,7 @@ use crate::console::layout::{BadgeTone, badge};
 use crate::console::picture::{self, BarPart, Traffic};
 use crate::console::search::link;
 use crate::console::{pulls, text};
+use crate::sort;
 
 /// With more nodes, each is a square without a name.
 const MAX_NAMED: usize = 24;
@@ -356,7 +357,7 @@ fn laggards(rollout: &SwarmRollout, count: usize) -> Markup {
             .nodes()
             .filter(|it| it.outcome != PullOutcome::Complete),
     );
-    nodes.sort_by_key(|it| lead(it));
+    sort::by_key(&mut nodes, |it| lead(it));
     html! {
         @if !nodes.is_empty() {
             div.laggards { h3 { "Furthest behind" } ul.tiles { @for node in nodes.iter().take(LAGGARDS) { li { (tile(node)) } } } }

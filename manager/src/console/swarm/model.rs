@@ -11,6 +11,7 @@ use darner_proto::name::Repository;
 use darner_proto::pulls::{PullId, PullOutcome, PullRecord, SourceBytes};
 
 use crate::pulls::progress::SizedPull;
+use crate::sort;
 
 /// Pulls before a longer pause belong to an earlier rollout.
 const MAX_PAUSE_MS: u64 = 10 * 60_000;
@@ -79,15 +80,10 @@ fn end_of(record: &PullRecord) -> u64 {
 /// The rollout to show, and the start of its latest pull: the largest that runs, else the last. A pull on a single node does
 /// not displace a rollout to several.
 pub(super) fn choose<'a>(pulls: impl Iterator<Item = &'a SizedPull>) -> Option<(RolloutKey, u64)> {
-    let mut images: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for pull in pulls {
-        if let Some(key) = key_of(&pull.view.record) {
-            images.entry(key).or_default().push(pull);
-        }
-    }
+    let images = sort::groups(pulls.filter_map(|it| Some((key_of(&it.view.record)?, it))));
     let ranked = images.into_iter().filter_map(|(key, pulls)| {
         let pulls = since_last_pause(pulls);
-        let nodes = BTreeSet::from_iter(pulls.iter().map(|it| &it.view.node)).len();
+        let nodes = sort::distinct(pulls.iter().map(|it| &it.view.node)).len();
         let running = pulls.iter().any(|it| it.is_running()).then_some(nodes);
         Some((
             nodes > 1,
@@ -101,7 +97,7 @@ pub(super) fn choose<'a>(pulls: impl Iterator<Item = &'a SizedPull>) -> Option<(
 
 /// The earliest first.
 fn since_last_pause(mut pulls: Vec<&SizedPull>) -> Vec<&SizedPull> {
-    pulls.sort_by_key(|it| it.view.record.started_ms);
+    sort::by_key(&mut pulls, |it| it.view.record.started_ms);
     let (mut first, mut busy_until) = (0, 0);
     for (at, pull) in pulls.iter().enumerate() {
         if pull.view.record.started_ms.saturating_sub(busy_until) > MAX_PAUSE_MS {
@@ -221,7 +217,7 @@ fn named_zones(
     let name = |zone: Option<&String>| zone.map_or(unnamed.to_owned(), |it| format!("Zone {it}"));
     let mut zones = Vec::from_iter(zones.into_iter().map(|(zone, nodes)| (name(zone), nodes)));
     if zones.len() > MAX_ZONES {
-        zones.sort_by_key(|(_, nodes)| Reverse(nodes.len()));
+        sort::by_key(&mut zones, |(_, nodes)| Reverse(nodes.len()));
         let rest = zones.split_off(MAX_ZONES - 1);
         zones.push((
             format!("{} more zones", rest.len()),

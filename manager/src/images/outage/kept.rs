@@ -9,6 +9,7 @@ use darner_proto::outage::changes::OutageReportChanges;
 use darner_proto::outage::report::{ImageStanding, OutageReport, RepositoryStanding, TagStanding};
 
 use crate::images::shared_entries::SharedEntries;
+use crate::sort;
 
 #[derive(Debug, Clone, Default)]
 pub struct KeptReport {
@@ -79,7 +80,7 @@ impl KeptReport {
         self.head = head;
         self.repositories.reserve_exact(repositories.len());
         self.repositories.extend(repositories);
-        self.repositories.sort_by(|one, other| {
+        sort::by(&mut self.repositories, |one, other| {
             (one.repository(), one.shared.kind).cmp(&(other.repository(), other.shared.kind))
         });
     }

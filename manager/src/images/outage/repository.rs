@@ -19,6 +19,7 @@ use super::cluster::{ClusterReports, NewNode, NodeStanding};
 use super::image::{ImageCover, MergedImage};
 use super::kept::{KeptStanding, KeptTag};
 use super::{ForecastNode, NameForecast, Obstacle};
+use crate::sort;
 
 pub(super) struct RepositoryReports<'c, 'a> {
     cluster: &'c ClusterReports<'a>,
@@ -122,7 +123,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         for (tag, mut records) in tags {
             let mut named = records.iter().map(|it| it.tag.shared.digest);
             if named.any(|it| digests.contains(&it) || it == unknown) {
-                records.sort_by_key(|it| {
+                sort::by_key(&mut records, |it| {
                     Reverse((it.tag.confirmed_ms, it.tag.shared.digest, it.kind))
                 });
                 let reference = Reference::Tag(tag.clone());
