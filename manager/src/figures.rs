@@ -5,7 +5,7 @@
 //! sum over a period. [`CounterBoard`] is the pure state; [`NodeCounterTracker`] gives it the clock and the members.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -356,8 +356,8 @@ impl CounterBoard {
     }
 
     /// The rate limits of registries.
-    pub fn quotas(&self) -> BTreeMap<RegistryPattern, UpstreamQuota> {
-        let mut quotas: BTreeMap<RegistryPattern, UpstreamQuota> = BTreeMap::new();
+    pub fn quotas(&self) -> HashMap<RegistryPattern, UpstreamQuota> {
+        let mut quotas: HashMap<RegistryPattern, UpstreamQuota> = HashMap::new();
         for reported in self.members().flat_map(|node| &node.upstreams) {
             if !self.registries.contains_key(&reported.registry) {
                 continue;
@@ -496,9 +496,9 @@ impl NodeCounterTracker {
     /// Notes members that have left, and adds to the history.
     pub fn step(&self, now: i64, members: &Members) {
         let present = members.keys();
-        let mut elsewhere = members.with_state(|it| it.nodes_elsewhere());
+        let elsewhere = members.with_state(|it| it.nodes_elsewhere());
         let mut board = self.board.lock();
-        board.counted_elsewhere.append(&mut elsewhere);
+        board.counted_elsewhere.extend(elsewhere);
         board.step(now, |key| present.contains(key));
     }
 }

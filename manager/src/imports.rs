@@ -2,7 +2,7 @@
 //!
 //! Entries that only nodes know, as after a restore, stay unconfirmed and in memory until an administrator recovers them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ struct ImportsShared {
     lists: Mutex<Option<Arc<ImportLists>>>,
     reports: Mutex<NodeReports>,
     /// The summary that each node has confirmed.
-    confirmed: Mutex<BTreeMap<MemberKey, u64>>,
+    confirmed: Mutex<HashMap<MemberKey, u64>>,
     /// Held while the database is used, so that no change is lost.
     turn: tokio::sync::Mutex<()>,
     database: ManagerDatabase,
@@ -228,7 +228,7 @@ impl Imports {
         loop {
             self.forget_absent_nodes();
             let summary = self.lists().confirmed().summary();
-            let behind = |all: &BTreeMap<_, u64>| all.values().filter(|it| **it != summary).count();
+            let behind = |all: &HashMap<_, u64>| all.values().filter(|it| **it != summary).count();
             let behind = behind(&self.0.confirmed.lock());
             if behind == 0 || Instant::now() >= deadline {
                 return behind;

@@ -5,7 +5,7 @@
 //! a node that was away catches up when it returns, as long as removals are kept ([`RETENTION`]).
 //! Of several managers over one database, each knows the progress of the nodes that it hears.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,7 +102,7 @@ pub enum RemovalError {
 struct RemovalBoard {
     active: Vec<RequestedRemoval>,
     /// The last removal that each node has carried out.
-    done: BTreeMap<MemberKey, u64>,
+    done: HashMap<MemberKey, u64>,
 }
 
 impl RemovalBoard {
@@ -248,7 +248,7 @@ impl Removals {
         let _reading = self.shared.reading.lock().await;
         let since = now().saturating_sub(rows::retention_ms());
         let active = rows::read(&self.shared.database, since).await?;
-        let nodes: BTreeSet<_> = self
+        let nodes: HashSet<_> = self
             .nodes()
             .iter()
             .map(|(host, _)| MemberKey::of(host))

@@ -1,7 +1,7 @@
 //! Running downloads between nodes. Schedulers are asked when a user looks, at most once a second
 //! for all users, and responses are cached for that second. [`view`] merges them.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,9 +47,9 @@ struct SwarmsShared {
 
 #[derive(Debug, Default)]
 struct SwarmsState {
-    clients: BTreeMap<HostId, SchedulerClient>,
+    clients: HashMap<HostId, SchedulerClient>,
     all: Option<(Instant, Arc<SwarmsView>)>,
-    tasks: BTreeMap<TaskId, (Instant, Arc<RunningTaskDetails>)>,
+    tasks: HashMap<TaskId, (Instant, Arc<RunningTaskDetails>)>,
 }
 
 /// A cached client of one scheduler.
@@ -140,7 +140,7 @@ impl SwarmsCache {
 
     fn client(
         &self,
-        clients: &mut BTreeMap<HostId, SchedulerClient>,
+        clients: &mut HashMap<HostId, SchedulerClient>,
         host: &Host,
     ) -> Option<SchedulerClient> {
         if let Some(scheduler_client) = clients.get(&host.id) {

@@ -3,7 +3,7 @@
 //! Another administrator may change the cluster while a form is open. Blocks are then merged. Any other form comes back
 //! with its input, below the present settings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use axum::Extension;
@@ -286,7 +286,7 @@ pub(super) async fn edit_registry(
 /// Applies to `blocks` what the user has changed in the form's list.
 fn merge_blocks(blocks: &mut Vec<String>, submitted: &SubmittedForm) {
     let (was, now) = (lines(submitted, WAS), lines(submitted, "blocked"));
-    let (before, after): (BTreeSet<_>, BTreeSet<_>) = (was.iter().collect(), now.iter().collect());
+    let (before, after): (HashSet<_>, HashSet<_>) = (was.iter().collect(), now.iter().collect());
     blocks.retain(|it| !before.contains(it) || after.contains(it));
     blocks.extend(now.iter().filter(|it| !before.contains(it)).cloned());
 }

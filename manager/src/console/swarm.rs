@@ -8,7 +8,7 @@ mod model;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use darner_api::pulls::query::PullFilter;
 use darner_proto::id::Role;
@@ -63,7 +63,7 @@ impl SwarmActivity {
         let dropped_ms = dropped.map(|it| it.view.record.started_ms);
         let is_private = pulls.iter().any(|it| it.view.record.private);
         // The slowest pulls have often started first.
-        let read = BTreeSet::from_iter(pulls.iter().map(|it| it.view.record.id));
+        let read = HashSet::<_>::from_iter(pulls.iter().map(|it| it.view.record.id));
         pulls.extend(
             running
                 .iter()

@@ -3,7 +3,7 @@
 //! Reports of different nodes come in no useful order, so they are judged together at each step. The registry works if it works
 //! for any node: a mirror may have no route to it by design. Such a mirror's report may also come some steps after the seed's.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use darner_proto::figures::UpstreamFigures;
 use darner_proto::figures::failed_reads::{FailedReads, MIN_FAILED_READS};
@@ -17,7 +17,7 @@ pub const REPORT_LAG_MS: u64 = 15_000;
 #[derive(Debug, Default)]
 pub(super) struct RegistryReads {
     succeeded_ms: Option<u64>,
-    since_step: BTreeMap<HostId, NodeReads>,
+    since_step: HashMap<HostId, NodeReads>,
     pub(super) failed: FailedReads,
 }
 
@@ -85,7 +85,7 @@ mod tests {
 
     /// Each report is a node with its successes, its errors, and those of them since the last success.
     fn fails(reports: &[(&str, [u64; 3])]) -> bool {
-        let (mut reads, mut last) = (RegistryReads::default(), BTreeMap::new());
+        let (mut reads, mut last) = (RegistryReads::default(), HashMap::new());
         for &(node, [successes, errors, errors_in_a_row]) in reports {
             let figures = UpstreamFigures {
                 successes,

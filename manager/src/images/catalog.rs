@@ -40,10 +40,10 @@ pub struct Catalog {
     pub(super) by_name: BTreeMap<(Repository, ImageKey), ImageId>,
     /// What each tag pointed to when the registry was last asked.
     tags: HashMap<(Repository, Tag), CatalogTagTarget>,
-    pub(super) node_ids: BTreeMap<MemberKey, NodeId>,
+    pub(super) node_ids: HashMap<MemberKey, NodeId>,
     pub(super) nodes: HashMap<NodeId, CatalogNode>,
     /// The last reports for the forecast of the nodes that are away or down.
-    absent: BTreeMap<MemberKey, Arc<KeptReport>>,
+    absent: HashMap<MemberKey, Arc<KeptReport>>,
     shared: SharedEntries,
     last_image: ImageId,
     last_node: NodeId,

@@ -1,7 +1,7 @@
 //! Whether an image has reached all nodes: from the catalog, the records of pulls and the roster.
 //! [`super::evidence`] decides for each node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutState, RolloutTag};
 use darner_api::members::NodePresence;
@@ -136,7 +136,7 @@ impl RolloutTarget {
         pulls: &[PullView],
     ) -> ImageRollout {
         // For each node that holds a blob: how many of the manifests it holds whole.
-        let mut held = BTreeMap::new();
+        let mut held = HashMap::new();
         let holders = self
             .manifests
             .iter()
@@ -156,7 +156,7 @@ impl RolloutTarget {
             .copied()
             .chain(self.digest())
             .collect();
-        let mut pulled: BTreeMap<&str, PullEvidence> = BTreeMap::new();
+        let mut pulled: HashMap<&str, PullEvidence> = HashMap::new();
         for pull in pulls
             .iter()
             .rev()
@@ -215,7 +215,7 @@ impl RolloutTarget {
         let digests = self.manifests.iter().copied().chain(self.digest());
         let digests = BTreeSet::from_iter(digests.map(|it| it.to_string()));
         let waits = waits.iter().rev().filter(|it| digests.contains(&it.digest));
-        let latest = BTreeMap::from_iter(waits.map(|it| (&it.node, &it.wait)));
+        let latest = HashMap::<_, _>::from_iter(waits.map(|it| (&it.node, &it.wait)));
         for item in &mut rollout.items {
             item.pod_wait = latest.get(&item.node).copied().cloned();
         }

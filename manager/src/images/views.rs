@@ -355,8 +355,8 @@ impl Catalog {
     }
 
     /// For each blob, the name of a public image that has it. One that some nodes hold only in part goes first.
-    pub fn names_of_blobs(&self, blobs: &BTreeSet<Digest>) -> BTreeMap<Digest, String> {
-        let mut found = BTreeMap::new();
+    pub fn names_of_blobs(&self, blobs: &BTreeSet<Digest>) -> HashMap<Digest, String> {
+        let mut found = HashMap::new();
         let public = self.by_name.iter().filter(|((_, key), _)| !key.private);
         for (repository, image) in
             public.filter_map(|((repository, _), id)| Some((repository, self.images.get(id)?)))

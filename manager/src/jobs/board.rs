@@ -20,7 +20,7 @@
 
 mod index;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
 
 use darner_api::jobs::{ItemState, Job, JobItem};
@@ -76,7 +76,7 @@ pub enum BoardAction {
 #[derive(Debug, Default)]
 pub struct JobBoard {
     jobs: BTreeMap<String, BoardJob>,
-    contacts: BTreeMap<String, NodeContact>,
+    contacts: HashMap<String, NodeContact>,
     synced_ms: u64,
     has_kubelets: bool,
 }
@@ -86,9 +86,9 @@ struct BoardJob {
     job: Job,
     index: ItemIndex,
     /// When each node was last in the cluster, Unix time in ms.
-    seen_ms: BTreeMap<String, u64>,
+    seen_ms: HashMap<String, u64>,
     /// When this manager last got a keep-alive of each node.
-    heard_ms: BTreeMap<String, u64>,
+    heard_ms: HashMap<String, u64>,
     /// Ended orders that are not in the database yet, by node and image.
     unstored_ends: BTreeMap<(String, u32), EndedOrder>,
 }
@@ -210,7 +210,7 @@ impl JobBoard {
             let nodes = job.items.iter().map(|item| (item.node.clone(), now));
             let known = BoardJob {
                 seen_ms: nodes.collect(),
-                heard_ms: BTreeMap::new(),
+                heard_ms: HashMap::new(),
                 unstored_ends: BTreeMap::new(),
                 index: ItemIndex::of(&job.items),
                 job,

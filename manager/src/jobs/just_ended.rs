@@ -1,6 +1,6 @@
 //! The nodes on which jobs have just ended, and whose reports of those images may still be on their way. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use darner_api::jobs::{ItemState, Job, UnpackStage};
 use darner_proto::name::Repository;
@@ -13,7 +13,7 @@ const MAX_REPOSITORIES: usize = 4096;
 
 /// For each repository: when its last job ended, and the nodes that are done.
 #[derive(Debug, Default)]
-pub(super) struct JustEndedJobs(BTreeMap<Repository, (u64, BTreeSet<String>)>);
+pub(super) struct JustEndedJobs(HashMap<Repository, (u64, BTreeSet<String>)>);
 
 impl JustEndedJobs {
     pub(super) fn add(&mut self, now: u64, job: &Job) {

@@ -1,6 +1,6 @@
 //! What the Kubernetes controller needs of jobs and pins: on a Node, a pod makes the kubelet pull the image.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use darner_api::jobs::{Job, JobItem, JobLimits};
 use darner_api::plan::PullPodSettings;
@@ -38,8 +38,8 @@ pub struct ImageOnNodes {
 
 impl ImageOnNodes {
     /// By the index of the image.
-    pub(super) fn of<'a>(items: impl Iterator<Item = &'a JobItem>) -> BTreeMap<u32, Self> {
-        let mut images = BTreeMap::<_, Self>::new();
+    pub(super) fn of<'a>(items: impl Iterator<Item = &'a JobItem>) -> HashMap<u32, Self> {
+        let mut images = HashMap::<_, Self>::new();
         for item in items {
             let image = images.entry(item.image).or_default();
             image.is_held |= item.is_downloaded();
@@ -69,7 +69,7 @@ impl KubeletPull {
         order: Order,
         item: &JobItem,
         digest: Option<&str>,
-        images: &BTreeMap<u32, ImageOnNodes>,
+        images: &HashMap<u32, ImageOnNodes>,
         pod: &PullPodSettings,
     ) -> Option<Self> {
         Some(Self {

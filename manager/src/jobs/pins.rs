@@ -3,7 +3,7 @@
 //! A pin comes from the manager's settings or is a row in the database. Each manager carries out all pins for the nodes
 //! whose keep-alives it gets (`board`), shows the state of those nodes, and names the other nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -265,7 +265,7 @@ impl Pins {
             return pin;
         };
         let unlabelled = self.jobs.unlabelled(&pin.job.to);
-        let (mut heard, mut unheard) = (BTreeSet::new(), Vec::new());
+        let (mut heard, mut unheard) = (HashSet::new(), Vec::new());
         let labels = self.jobs.shared.node_labels.lock();
         for (host, cause) in nodes
             .iter()

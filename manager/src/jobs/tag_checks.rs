@@ -2,7 +2,7 @@
 //!
 //! One mirror and one seed are asked at a time, since either may be the only one with credentials or with a way to the registry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
@@ -38,14 +38,14 @@ pub enum TagMeaning {
 pub(super) struct TagChecks {
     open: BTreeMap<String, TagCheck>,
     /// When a node of each role last contacted this manager, Unix time in ms.
-    heard_ms: BTreeMap<Role, u64>,
+    heard_ms: HashMap<Role, u64>,
 }
 
 #[derive(Debug)]
 struct TagCheck {
     image: ImageName,
     /// The roles that have not failed yet, each with the node that has the order.
-    asked: BTreeMap<Role, Option<HostId>>,
+    asked: HashMap<Role, Option<HostId>>,
     answer: oneshot::Sender<TagMeaning>,
 }
 
@@ -66,7 +66,7 @@ impl TagChecks {
             .heard_ms
             .iter()
             .filter(|(_, heard)| now.saturating_sub(**heard) < SILENT_MS);
-        let asked: BTreeMap<_, _> = present.map(|(role, _)| (*role, None)).collect();
+        let asked: HashMap<_, _> = present.map(|(role, _)| (*role, None)).collect();
         if asked.is_empty() {
             return Err("no node reports to this manager");
         }

@@ -2,7 +2,7 @@
 //!
 //! If no node has the labels, a command is refused, but a schedule or webhook still brings the image to the seeds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::str::FromStr;
 
@@ -21,7 +21,7 @@ pub enum TargetNodes {
 }
 
 /// The labels of Kubernetes' Node objects, by node.
-pub(super) type NodeObjectLabels = BTreeMap<String, BTreeMap<String, String>>;
+pub(super) type NodeObjectLabels = HashMap<String, BTreeMap<String, String>>;
 
 impl TargetNodes {
     /// Parses names that are separated by commas.

@@ -3,7 +3,7 @@
 //! A kubelet pulls one image at a time, and does not cancel a pull. So a pull begins only on a node where no pod waits, and
 //! only for an image that the cluster holds. One node goes first with an image that only a kubelet can fetch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use darner_service::settings::KubernetesSettings;
 
@@ -68,13 +68,13 @@ pub(super) enum PullAdmission {
 pub(super) struct PodLoad<'a> {
     cluster: &'a ClusterObjects,
     rules: &'a AdmissionRules,
-    pods_by_node: BTreeMap<&'a str, usize>,
+    pods_by_node: HashMap<&'a str, usize>,
     /// One for each node that has any.
-    starting_pods: BTreeMap<&'a str, &'a ObjectKey>,
+    starting_pods: HashMap<&'a str, &'a ObjectKey>,
     pulling_nodes: BTreeSet<String>,
     /// What kubelets are pulling, for any pod.
     pulled_images: BTreeSet<String>,
-    pulls_by_namespace: BTreeMap<String, usize>,
+    pulls_by_namespace: HashMap<String, usize>,
 }
 
 impl<'a> PodLoad<'a> {
@@ -82,11 +82,11 @@ impl<'a> PodLoad<'a> {
         let mut load = Self {
             cluster,
             rules,
-            pods_by_node: BTreeMap::new(),
-            starting_pods: BTreeMap::new(),
+            pods_by_node: HashMap::new(),
+            starting_pods: HashMap::new(),
             pulling_nodes: BTreeSet::new(),
             pulled_images: BTreeSet::new(),
-            pulls_by_namespace: BTreeMap::new(),
+            pulls_by_namespace: HashMap::new(),
         };
         for (key, pod) in cluster.pods.iter().filter(|(_, pod)| !pod.node.is_empty()) {
             *load.pods_by_node.entry(&pod.node).or_default() += usize::from(pod.state.is_active());

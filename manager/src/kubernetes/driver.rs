@@ -1,6 +1,6 @@
 //! Connects jobs and rollouts to the [`PullQueue`], and carries out its actions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use darner_service::clock::now_seconds;
@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::time::{Instant, sleep};
 
 use super::admission::AdmissionRules;
-use super::objects::{Labels, Objects};
+use super::objects::{Labels, ObjectKey};
 use super::pods::PullPods;
 use super::pull::{ImageFacts, NodePull, PullKind, failure, is_pull_error};
 use super::queue::PullQueue;
@@ -35,7 +35,7 @@ pub(super) struct PullDriver {
     rollouts_account: Option<KubernetesAccount>,
     queue: PullQueue,
     /// What the jobs know of each node.
-    node_labels: Objects<Labels>,
+    node_labels: HashMap<ObjectKey, Labels>,
     this_hour: HourlyWork,
 }
 
@@ -47,7 +47,7 @@ struct HourlyWork {
     /// The images that Darner's own account could not pull.
     refused: BTreeSet<String>,
     /// The workload's uid, the image and the reason of each event: all nodes together cause one.
-    events: BTreeSet<(Option<String>, String, &'static str)>,
+    events: HashSet<(Option<String>, String, &'static str)>,
 }
 
 /// What learns of a pull's outcome.
@@ -73,7 +73,7 @@ impl PullDriver {
             job_namespaces: settings.unpack_namespaces.clone(),
             rollouts_account: settings.rollouts_account.clone(),
             queue: PullQueue::new(AdmissionRules::of(settings)),
-            node_labels: Objects::new(),
+            node_labels: HashMap::new(),
             this_hour: HourlyWork::default(),
         })
     }
@@ -106,7 +106,7 @@ impl PullDriver {
         let cluster = self.watch.objects.lock();
         for (key, _) in self
             .node_labels
-            .extract_if(.., |key, _| !cluster.nodes.contains_key(key))
+            .extract_if(|key, _| !cluster.nodes.contains_key(key))
         {
             jobs.set_node_labels(&key.name, None);
         }
@@ -136,7 +136,7 @@ impl PullDriver {
     }
 
     async fn pull(&mut self, now: Duration) {
-        let (mut wanted, mut requesters) = (Vec::new(), Objects::new());
+        let (mut wanted, mut requesters) = (Vec::new(), HashMap::new());
         // Rollouts go first: their pods come in any case.
         for (pull, requester) in self
             .pulls_of_rollouts()

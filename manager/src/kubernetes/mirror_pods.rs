@@ -1,6 +1,6 @@
 //! What Kubernetes knows about mirrors that have not joined: since when their pods exist, and why they do not start.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 
 use darner_proto::id::HostId;
@@ -165,7 +165,7 @@ impl MirrorPods {
         self.collect(|pod| pod.stuck(now_ms))
     }
 
-    pub(super) fn starts(&self, nodes: &BTreeSet<&HostId>) -> BTreeMap<HostId, MirrorStart> {
+    pub(super) fn starts(&self, nodes: &BTreeSet<&HostId>) -> HashMap<HostId, MirrorStart> {
         self.collect(|pod| Some(((*nodes.get(pod.node.as_ref()?)?).clone(), pod.start)))
     }
 

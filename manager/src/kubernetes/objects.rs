@@ -23,7 +23,7 @@ pub(super) const ANNOTATION: &str = "darner/unpack-ahead";
 pub(super) type Labels = BTreeMap<String, String>;
 pub(super) type Objects<T> = BTreeMap<ObjectKey, T>;
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct ObjectKey {
     /// Empty for nodes and namespaces.
     pub(super) namespace: String,

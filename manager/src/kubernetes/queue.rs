@@ -3,12 +3,12 @@
 //! A node runs one pull at a time. A pull that is no longer wanted runs to its end: the pod for which it was meant may
 //! be waiting for the same image.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use super::MAX_REQUESTS;
 use super::admission::{AdmissionRules, PodLoad, PullAdmission};
-use super::objects::{ClusterObjects, ImageKey, ObjectKey, Objects, WatchedPodState};
+use super::objects::{ClusterObjects, ImageKey, ObjectKey, WatchedPodState};
 use super::pull::{NodePull, PULL_TIMEOUT, PullKind, failure};
 use crate::jobs::kubelet::KubeletOutcome;
 
@@ -26,13 +26,13 @@ pub(super) const FIRST_PODS: Duration = Duration::from_secs(12);
 #[derive(Debug, Default)]
 pub(super) struct PullQueue {
     pub(super) rules: AdmissionRules,
-    pulls: Objects<QueuedPull>,
+    pulls: HashMap<ObjectKey, QueuedPull>,
     /// When each pod of a pull is deleted.
-    deletions: Objects<Duration>,
+    deletions: HashMap<ObjectKey, Duration>,
     /// The wanted images that a pull has brought into the cluster.
     unpacked: BTreeSet<String>,
     /// `None` before the first plan.
-    nodes: Option<BTreeMap<String, NodeOpening>>,
+    nodes: Option<HashMap<String, NodeOpening>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +87,7 @@ impl PullQueue {
             ..PullActions::default()
         };
         self.follow_nodes(now, cluster);
-        let keys: BTreeSet<_> = wanted.iter().map(|(key, _)| key).collect();
+        let keys: HashSet<_> = wanted.iter().map(|(key, _)| key).collect();
         self.pulls.retain(|key, _| keys.contains(key));
         self.unpacked
             .retain(|image| wanted.iter().any(|(_, pull)| pull.image == *image));

@@ -3,7 +3,7 @@
 //! A rollout is no event here, but a state: a pod lacks an image of its workload's template. So a paused rollout counts,
 //! and so does one that began before this process.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use darner_service::kubernetes::KubernetesAccount;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -15,7 +15,7 @@ use super::objects::{
 use super::pull::{ImageFacts, NodePull, PullKind};
 
 /// An image that a pod will need.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct AwaitedImage {
     pub(super) namespace: String,
     pub(super) image: String,
@@ -69,7 +69,7 @@ pub(super) fn pulls(cluster: &ClusterObjects, facts: &RolloutFacts<'_>) -> Vec<R
     if new.is_empty() {
         return Vec::new();
     }
-    let images_of = |state: WatchedPodState| -> BTreeSet<_> {
+    let images_of = |state: WatchedPodState| -> HashSet<_> {
         let pods = cluster
             .pods
             .values()
@@ -124,7 +124,7 @@ fn followed_pods(
     is_meant: fn(&WatchedPodState) -> bool,
 ) -> impl Iterator<Item = (&ObjectKey, &WatchedPod)> {
     let namespaces = cluster.namespaces.iter().filter(|(_, it)| it.opts_in);
-    let namespaces: BTreeSet<_> = namespaces.map(|(key, _)| &key.name).collect();
+    let namespaces: HashSet<_> = namespaces.map(|(key, _)| &key.name).collect();
     let pods = cluster
         .pods
         .iter()
@@ -144,7 +144,7 @@ fn new_images(cluster: &ClusterObjects) -> impl Iterator<Item = NewImage<'_>> {
             WatchedPodState::Pulling | WatchedPodState::Pulled(_)
         )
     });
-    let pulled: BTreeSet<_> = of_pulls
+    let pulled: HashSet<_> = of_pulls
         .map(|pod| (&pod.node, pod.images.first()))
         .collect();
     let new = pods.filter_map(|(_, pod)| images_of_successor(cluster, pod));

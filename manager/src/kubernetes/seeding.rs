@@ -1,6 +1,6 @@
 //! Has the seeds fetch the images of rollouts, and of pods that wait for a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use darner_api::jobs::{ItemState, Job, JobPhase};
 use darner_service::clock::now_seconds;
@@ -16,7 +16,7 @@ const MAX_JOBS: usize = MAX_RUNNING / 4;
 pub(super) struct ImageSeeder {
     jobs: Jobs,
     images: ImageCatalogHandle,
-    progress: BTreeMap<AwaitedImage, SeedProgress>,
+    progress: HashMap<AwaitedImage, SeedProgress>,
     /// The ids of the jobs that have not ended.
     running: BTreeMap<AwaitedImage, String>,
 }
@@ -26,7 +26,7 @@ impl ImageSeeder {
         Self {
             jobs,
             images,
-            progress: BTreeMap::new(),
+            progress: HashMap::new(),
             running: BTreeMap::new(),
         }
     }

@@ -3,7 +3,7 @@
 //! The controller asks each mirror's `/readyz`. So mirrors need no right to edit nodes, and a mirror that never starts
 //! is no special case.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use darner_service::settings::KubernetesSettings;
@@ -33,7 +33,7 @@ pub(super) struct TaintRemover {
 
 /// When this process first saw each tainted node ready, by uid. A node that is not ready takes no pods anyway.
 #[derive(Debug, Default)]
-pub(super) struct HeldNodes(BTreeMap<String, Duration>);
+pub(super) struct HeldNodes(HashMap<String, Duration>);
 
 /// The body of `/readyz`.
 #[derive(Debug, Deserialize)]

@@ -152,7 +152,7 @@ impl ClusterWatch {
             .page_size(PAGE_SIZE)
             .timeout(WATCH_SECONDS);
         let mut events = watcher::watcher(api, config).default_backoff().boxed();
-        let mut listed = Objects::new();
+        let mut listed = Vec::new();
         while let Some(event) = events.next().await {
             let mut all = self.objects.lock();
             let objects = field(&mut all);
@@ -166,10 +166,10 @@ impl ClusterWatch {
                     listed.clear();
                     continue;
                 }
-                Ok(Event::InitApply(object)) => listed.extend([T::entry(object)]),
+                Ok(Event::InitApply(object)) => listed.push(T::entry(object)),
                 Ok(Event::InitDone) => {
                     objects.retain(|key, _| namespace.iter().any(|own| *own != key.namespace));
-                    objects.append(&mut listed);
+                    objects.extend(std::mem::take(&mut listed));
                     self.progress.lock().unlisted.remove(&path);
                 }
                 Ok(Event::Apply(object)) => objects.extend([T::entry(object)]),

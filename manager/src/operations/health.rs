@@ -3,7 +3,7 @@
 //! The `kind` of the metric `darner_manager_problem` is `no_node`, `node_down`, `no_scheduler`, `process_degraded`, `registry_fails`,
 //! `registry_limits` or `unknown_imports`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use darner_api::finding::{Finding, Level};
 use darner_api::members::NodePresence;
@@ -274,7 +274,7 @@ fn member_problems(
     let NodeCount { up, away, down, .. } = &facts.nodes;
     let remedy = |on_hosts, on_kubernetes| pending.map_or(on_hosts, |_| on_kubernetes);
     let mut problems = Vec::from_iter(pending_problems(pending.unwrap_or_default()));
-    let pending_nodes = BTreeSet::from_iter(pending.into_iter().flatten().map(|it| &it.node));
+    let pending_nodes = HashSet::<_>::from_iter(pending.into_iter().flatten().map(|it| &it.node));
     if *up == 0 {
         let (what, next) = if facts.nodes.all() == 0 {
             (

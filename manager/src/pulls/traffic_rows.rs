@@ -4,7 +4,7 @@
 //! and uploads come from the nodes' [counters](crate::figures). The rows of all registries add up to the cluster's traffic.
 //! There are thousands of nodes, so their rows cover a day each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use darner_api::pulls::query::{DAY_HOURS, HOURLY_RETENTION_HOURS};
 use darner_proto::figures::BytesBySource;
@@ -69,7 +69,7 @@ pub(crate) enum TrafficScope<'a> {
 pub(crate) struct WeekTraffic {
     /// The start of the week, or of the count if that is later. Unix time in ms.
     pub(crate) since_ms: u64,
-    pub(crate) by_name: BTreeMap<String, TrafficCounts>,
+    pub(crate) by_name: HashMap<String, TrafficCounts>,
 }
 
 impl TrafficCounts {
@@ -144,7 +144,7 @@ impl WeekTraffic {
     pub(super) fn empty(since_ms: u64) -> Self {
         Self {
             since_ms,
-            by_name: BTreeMap::new(),
+            by_name: HashMap::new(),
         }
     }
 

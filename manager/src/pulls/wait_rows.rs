@@ -1,6 +1,6 @@
 //! The waits of pods in the database: at most one for each pull.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use darner_api::pulls::unpacking::UnpackKind;
 use darner_api::pulls::waits::{PodWait, WaitRemedy, WaitSample};
@@ -60,7 +60,7 @@ pub(super) async fn add(
 pub(super) async fn count_early(
     tx: &mut AnyConnection,
     since_ms: u64,
-) -> Result<BTreeMap<String, i64>, sqlx::Error> {
+) -> Result<HashMap<String, i64>, sqlx::Error> {
     let sql =
         "SELECT node, count(*) FROM pod_wait WHERE ready_at_ms >= $1 AND lacked = $2 GROUP BY node";
     let values = vec![since_ms.into(), WaitRemedy::StartupTaint.as_str().into()];

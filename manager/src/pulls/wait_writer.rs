@@ -1,6 +1,6 @@
 //! Stores the waits of pods. Every manager sees every event, and the database lets one of them count it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::RangeInclusive;
 
 use darner_api::pulls::totals::NamedTotal;
@@ -109,7 +109,7 @@ async fn add(
         });
     }
     let rows = Vec::from_iter(waits.iter().map(|it| (it.record.id, &it.sample)));
-    let mut added = BTreeSet::from_iter(wait_rows::add(tx, &rows).await?);
+    let mut added = HashSet::<_>::from_iter(wait_rows::add(tx, &rows).await?);
     waits.retain(|it| added.remove(&(it.sample.node.clone(), it.record.id)));
     let early = || waits.iter().filter(|it| it.is_early());
     let records = NewRecords::from_iter(early().map(|it| ((it.record.id, &it.node), &it.record)));

@@ -114,7 +114,7 @@ fn removals_are_sent_in_batches_with_their_age() {
     };
     let mut board = RemovalBoard {
         active: (1..100).map(removal).collect(),
-        done: BTreeMap::new(),
+        done: HashMap::new(),
     };
     let pending = board.keep_alive(&node("a"), 0, 1500);
     assert_eq!(pending.len(), MAX_REMOVALS);

@@ -1,7 +1,7 @@
 //! Merges the answers of several schedulers, and computes speeds from the difference to an earlier
 //! view.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
@@ -39,7 +39,7 @@ pub struct RunningTaskDetails {
     /// The scheduler's view.
     pub view: TaskView,
     /// The download speed of each node, as far as known.
-    pub rates: BTreeMap<HostId, u64>,
+    pub rates: HashMap<HostId, u64>,
 }
 
 /// How many copies of a task's pieces exist.
@@ -60,7 +60,7 @@ impl SwarmsView {
     ) -> Self {
         let answering = replies.len();
         let tasks = replies.iter().map(|one| u64::from(one.tasks)).sum();
-        let mut views: BTreeMap<TaskId, TaskView> = BTreeMap::new();
+        let mut views: HashMap<TaskId, TaskView> = HashMap::new();
         let mut links: BTreeMap<(HostId, HostId), u32> = BTreeMap::new();
         for one in replies {
             for view in one.views {
@@ -81,7 +81,9 @@ impl SwarmsView {
                 view,
             })
             .collect();
-        sort::by_key(&mut views, |one| std::cmp::Reverse(one.view.participants));
+        sort::by_key(&mut views, |one| {
+            (std::cmp::Reverse(one.view.participants), one.view.task)
+        });
         let links = links.into_iter().map(|((parent, child), tasks)| LinkView {
             parent,
             child,
@@ -107,7 +109,7 @@ impl RunningTaskDetails {
         let views = replies.into_iter().flat_map(|one| one.views);
         let views = views.filter(|view| view.task == *id);
         let view = views.max_by_key(|view| view.participants)?;
-        let mut rates = BTreeMap::new();
+        let mut rates = HashMap::new();
         if let Some((since, before)) = before {
             for part in &view.parts {
                 let was = before.view.parts.iter().find(|one| one.host == part.host);

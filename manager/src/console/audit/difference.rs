@@ -1,6 +1,6 @@
 //! What a line of the audit log has changed, in words. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 
 use darner_api::clusters::ClusterSettings;
 use darner_service::values::show_rate;
@@ -54,7 +54,7 @@ fn change(old: &[String], new: &[String]) -> String {
 }
 
 fn only_in(list: &[String], other: &[String]) -> String {
-    let other: BTreeSet<_> = other.iter().collect();
+    let other: HashSet<_> = other.iter().collect();
     let own = list.iter().filter(|value| !other.contains(value));
     own.map(String::as_str).collect::<Vec<_>>().join(", ")
 }

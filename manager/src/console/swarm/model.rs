@@ -4,7 +4,7 @@
 //! pull is an estimate, because a runtime does not say which layers it will request.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
@@ -133,7 +133,7 @@ impl SwarmRollout {
                 *shown = *pull;
             }
         }
-        let before: BTreeMap<_, _> = before
+        let before: HashMap<_, _> = before
             .into_iter()
             .flat_map(Self::nodes)
             .map(|it| (it.pull, it))

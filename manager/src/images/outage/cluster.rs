@@ -1,6 +1,6 @@
 //! Groups the reports of one cluster by repository, and derives the settings of a new node from those of the mirrors. Pure.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use darner_proto::id::Role;
@@ -90,7 +90,7 @@ impl<'a> ClusterReports<'a> {
     /// Covers the repositories with `part` in their names. If that is empty, it also covers the images without a name.
     pub(super) fn forecast(&self, part: &str) -> Vec<NameForecast> {
         let mut repositories = HashMap::<&Repository, Vec<NodeStanding<'_>>>::new();
-        let (mut has_part, mut unnamed) = (BTreeMap::new(), BTreeSet::new());
+        let (mut has_part, mut unnamed) = (HashMap::new(), BTreeSet::new());
         for &node in &self.nodes {
             let Some(report) = &node.report else { continue };
             for standing in &report.repositories {

@@ -1,17 +1,17 @@
 //! What a keep-alive must know of a job, so that it reads only the items of its own node. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use darner_api::jobs::{ItemState, JobItem};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ItemIndex {
     /// The positions of each node's items in the job.
-    positions: BTreeMap<String, Vec<usize>>,
+    positions: HashMap<String, Vec<usize>>,
     has_mirrors: bool,
     running_on_mirrors: isize,
     /// By the index of the image.
-    images: BTreeMap<u32, ImageCounts>,
+    images: HashMap<u32, ImageCounts>,
 }
 
 /// The items of one image. An *untried* one has yet to end its first attempt to resolve the image.

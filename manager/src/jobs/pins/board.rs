@@ -4,7 +4,7 @@
 //! moved, and once an hour, since its store or its runtime may have evicted the image. In each of the pin's intervals one
 //! node checks the tag for all. Nothing here is stored: an order for what a node already has downloads nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU64;
 
 use darner_api::jobs::{ItemState, JobItem, UnpackStage};
@@ -82,9 +82,9 @@ impl PinBoard {
     }
 
     /// Replaces the pins. Those that stay keep their state.
-    pub(crate) fn set(&mut self, mut pins: BTreeMap<String, BoardPin>) {
+    pub(crate) fn set(&mut self, mut pins: HashMap<String, BoardPin>) {
         self.pins.retain(|id, _| pins.remove(id).is_some());
-        self.pins.append(&mut pins);
+        self.pins.extend(pins);
     }
 
     pub(crate) fn forget(&mut self, node: &MemberKey) {

@@ -3,7 +3,7 @@
 //! An event counts only if the node's mirror has a record of the same image within the event's time, or if that mirror was
 //! not ready. The kubelet and the mirror share the node's clock. An event can arrive before the record, so it is tried again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ const POD_CREATION_MS: u64 = 5000;
 #[derive(Debug, Default)]
 pub(super) struct PendingEvents {
     queue: VecDeque<PendingEvent>,
-    by_namespace: BTreeMap<String, usize>,
+    by_namespace: HashMap<String, usize>,
 }
 
 #[derive(Debug)]
