@@ -12,6 +12,7 @@ use axum::{Router, middleware};
 
 use crate::operations::roles::role_of;
 use crate::operations::{self, Api};
+use crate::web::handler::BoxedHandler;
 
 pub(crate) mod access;
 pub(crate) mod client_address;
@@ -57,10 +58,10 @@ macro_rules! route {
         ApiRoute {
             path: concat!("/api/v1", $path),
             needs: $needs,
-            handler: axum::routing::$method(|State(api): State<Api>, $($argument),*| async move {
+            handler: axum::routing::$method(BoxedHandler::new(|State(api): State<Api>, $($argument),*| async move {
                 $($(let $extractor($argument) = $argument;)?)*
                 operations::$module::$name(&api, $($argument),*).await.map(respond::$respond)
-            }),
+            })),
             #[cfg(test)]
             description: {
                 // utoipa finds the attribute by the operation's name, and wants a handler of that name.

@@ -18,6 +18,7 @@ use axum::{Router, middleware};
 
 use crate::operations::roles::role_of;
 use crate::operations::{self, Api};
+use crate::web::handler::BoxedHandler;
 
 mod about;
 mod account;
@@ -78,7 +79,7 @@ macro_rules! page {
         page!($method $path, $handler, PageAccess::LoggedIn { role: role_of(operations::$module::$name), at: $at })
     };
     ($method:ident $path:literal, $handler:path, $access:expr) => {
-        ConsoleRoute { method: stringify!($method), path: $path, access: $access, handler: routing::$method($handler) }
+        ConsoleRoute { method: stringify!($method), path: $path, access: $access, handler: routing::$method(BoxedHandler::new($handler)) }
     };
 }
 

@@ -15,6 +15,7 @@ use crate::operations::problem::Problem;
 use crate::users::credentials::ApiCredential;
 use crate::{api, console};
 
+pub(crate) mod handler;
 #[cfg(test)]
 mod tests;
 
