@@ -6,6 +6,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use darner_api::users::UserRole;
+use futures_util::future::BoxFuture;
 use maud::{DOCTYPE, Markup, html};
 
 use super::icons::Icon;
@@ -22,6 +23,10 @@ pub(super) const ROWS: usize = 100;
 
 /// [The gate](super::gate) shows the problem as a page.
 pub(super) type PageResult = Result<Response, Problem>;
+
+/// Renders a page, with or without the filters of its list. Boxed, so that serving it is compiled once for all pages.
+type RenderPage = Box<dyn FnMut(Api, PageVisit, bool) -> RenderedPage + Send>;
+type RenderedPage = BoxFuture<'static, Result<ConsolePage, Problem>>;
 
 #[derive(Debug, Default)]
 pub(super) struct ConsolePage {
@@ -110,58 +115,79 @@ impl PageVisit {
     }
 
     /// Serves a live page: calls `render` with `of` again and again.
-    pub(super) async fn live<W, F>(
+    pub(super) fn live<W, F>(
         self,
         api: &Api,
         of: W,
         mut render: impl FnMut(Api, PageVisit, W) -> F + Send + 'static,
-    ) -> PageResult
+    ) -> BoxFuture<'_, PageResult>
     where
         W: Clone + Send + 'static,
-        F: Future<Output = Result<ConsolePage, Problem>> + Send,
+        F: Future<Output = Result<ConsolePage, Problem>> + Send + 'static,
     {
+        let render: RenderPage =
+            Box::new(move |api, visit, _| Box::pin(render(api, visit, of.clone())));
+        Box::pin(self.serve_live(api, render))
+    }
+
+    /// Serves a live page of a list.
+    pub(super) fn search<Q, F>(
+        self,
+        api: &Api,
+        listing: ListQuery<Q>,
+        render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
+    ) -> BoxFuture<'_, PageResult>
+    where
+        Q: Clone + Send + 'static,
+        F: Future<Output = Result<ConsolePage, Problem>> + Send + 'static,
+    {
+        self.list(api, listing, true, render)
+    }
+
+    /// Serves a list, which only `is_live` offers as an event stream. A wrong filter comes back in its form.
+    pub(super) fn list<Q, F>(
+        self,
+        api: &Api,
+        listing: ListQuery<Q>,
+        is_live: bool,
+        mut render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
+    ) -> BoxFuture<'_, PageResult>
+    where
+        Q: Clone + Send + 'static,
+        F: Future<Output = Result<ConsolePage, Problem>> + Send + 'static,
+    {
+        let render: RenderPage = Box::new(move |api, visit, has_filters| {
+            let listing = if has_filters {
+                listing.clone()
+            } else {
+                listing.clone().without_filters()
+            };
+            Box::pin(render(api, visit, listing))
+        });
+        Box::pin(self.serve_list(api, is_live, render))
+    }
+
+    async fn serve_live(self, api: &Api, mut render: RenderPage) -> PageResult {
         if !self.is_stream {
-            let page = render(api.clone(), self.clone(), of).await?;
+            let page = render(api.clone(), self.clone(), true).await?;
             return Ok(document(Some(&self), &page, true, StatusCode::OK));
         }
-        let (visit, api, streams) = (self.clone(), api.clone(), api.streams.clone());
+        let (api, streams) = (api.clone(), &api.streams);
         let render_main = move || {
-            let rendered = render(api.clone(), visit.clone(), of.clone());
+            let rendered = render(api.clone(), self.clone(), true);
             async move { Ok(LiveState::of("main", rendered.await?.main.into_string())) }
         };
         streams.follow(render_main).await
     }
 
-    /// Serves a live page of a list.
-    pub(super) async fn search<Q, F>(
-        self,
-        api: &Api,
-        listing: ListQuery<Q>,
-        render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
-    ) -> PageResult
-    where
-        Q: Clone + Send + 'static,
-        F: Future<Output = Result<ConsolePage, Problem>> + Send,
-    {
-        if self.is_stream {
-            self.live(api, listing, render).await
-        } else {
-            self.list(api, listing, true, render).await
+    async fn serve_list(self, api: &Api, is_live: bool, mut render: RenderPage) -> PageResult {
+        if is_live && self.is_stream {
+            return self.serve_live(api, render).await;
         }
-    }
-
-    /// Serves a list as a document. A wrong filter comes back in its form.
-    pub(super) async fn list<Q: Clone, F: Future<Output = Result<ConsolePage, Problem>>>(
-        self,
-        api: &Api,
-        listing: ListQuery<Q>,
-        is_live: bool,
-        mut render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F,
-    ) -> PageResult {
-        match render(api.clone(), self.clone(), listing.clone()).await {
+        match render(api.clone(), self.clone(), true).await {
             Ok(page) => Ok(document(Some(&self), &page, is_live, StatusCode::OK)),
             Err(problem) if problem.status() == StatusCode::BAD_REQUEST => {
-                let page = render(api.clone(), self.clone(), listing.without_filters())
+                let page = render(api.clone(), self.clone(), false)
                     .await
                     .unwrap_or_default();
                 let main = html! {};

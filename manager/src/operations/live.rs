@@ -4,13 +4,13 @@
 //! changed, so a client that reconnects has missed nothing. Every stream ends after [`MAX_STREAM_DURATION`] at the
 //! latest.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::future::BoxFuture;
 use futures_util::stream;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -36,29 +36,31 @@ pub(crate) struct EventStreams {
     shutdown: ProcessShutdown,
 }
 
-/// The current state in parts; a part is sent when it has changed.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct LiveState {
-    /// The data of each part, by the name of its event.
-    pub(crate) parts: BTreeMap<&'static str, String>,
+    /// The name of its event.
+    name: &'static str,
+    data: String,
     /// The final state: the stream ends.
     pub(crate) ended: bool,
 }
 
 impl LiveState {
-    /// A state with one part.
     pub(crate) fn of(name: &'static str, data: String) -> Self {
         Self {
-            parts: [(name, data)].into(),
+            name,
+            data,
             ended: false,
         }
     }
 
-    /// A state with one part, as JSON.
     pub(crate) fn json(name: &'static str, sent: &impl Serialize) -> Self {
         Self::of(name, serde_json::to_string(sent).unwrap_or_default())
     }
 }
+
+/// Boxed, so that the stream is compiled once for all callers.
+type ReadState = Box<dyn FnMut() -> BoxFuture<'static, Result<LiveState, Problem>> + Send>;
 
 impl EventStreams {
     pub(crate) fn new(shutdown: ProcessShutdown) -> Self {
@@ -70,13 +72,17 @@ impl EventStreams {
 
     /// Responds with a stream of what `read_state` returns. If the first call fails, so does the request;
     /// a later failure ends the stream.
-    pub(crate) async fn follow<F>(
+    pub(crate) fn follow<F>(
         &self,
         mut read_state: impl FnMut() -> F + Send + 'static,
-    ) -> Result<Response, Problem>
+    ) -> BoxFuture<'_, Result<Response, Problem>>
     where
-        F: Future<Output = Result<LiveState, Problem>> + Send,
+        F: Future<Output = Result<LiveState, Problem>> + Send + 'static,
     {
+        Box::pin(self.open(Box::new(move || Box::pin(read_state()))))
+    }
+
+    async fn open(&self, mut read_state: ReadState) -> Result<Response, Problem> {
         let permit =
             self.permits.clone().try_acquire_owned().map_err(|_| {
                 Problem::unavailable(format!("{MAX_STREAMS} streams are open already"))
@@ -84,17 +90,18 @@ impl EventStreams {
         let first = read_state().await?;
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let stream = EventStream {
+        let mut stream = EventStream {
             read_state,
             ticks,
             pending: Vec::new(),
-            sent: BTreeMap::new(),
+            sent: None,
             ended: false,
             until: Instant::now() + MAX_STREAM_DURATION,
             shutdown: self.shutdown.clone(),
             _permit: permit,
         };
-        let events = stream::unfold(stream.with(first), |mut stream| async move {
+        stream.take(first);
+        let events = stream::unfold(stream, |mut stream| async move {
             let event = stream.next().await?;
             Some((Ok::<_, std::convert::Infallible>(event), stream))
         });
@@ -103,34 +110,28 @@ impl EventStreams {
     }
 }
 
-struct EventStream<L> {
-    read_state: L,
+struct EventStream {
+    read_state: ReadState,
     ticks: tokio::time::Interval,
     /// Events to send, the next one last.
     pending: Vec<Event>,
-    sent: BTreeMap<&'static str, String>,
+    /// The data of the last event.
+    sent: Option<String>,
     ended: bool,
     until: Instant,
     shutdown: ProcessShutdown,
     _permit: OwnedSemaphorePermit,
 }
 
-impl<L: FnMut() -> F, F: Future<Output = Result<LiveState, Problem>>> EventStream<L> {
-    fn with(mut self, now: LiveState) -> Self {
-        self.take(now);
-        self
-    }
-
+impl EventStream {
     fn take(&mut self, now: LiveState) {
         self.ended |= now.ended;
-        for (name, data) in now.parts {
-            if self.sent.get(name) != Some(&data) {
-                // A carriage return would end the line.
-                let lines = data.replace('\r', " ");
-                let event = Event::default().event(name).data(lines).retry(RETRY);
-                self.pending.push(event);
-                self.sent.insert(name, data);
-            }
+        if self.sent.as_ref() != Some(&now.data) {
+            // A carriage return would end the line.
+            let lines = now.data.replace('\r', " ");
+            let event = Event::default().event(now.name).data(lines).retry(RETRY);
+            self.pending.push(event);
+            self.sent = Some(now.data);
         }
         if now.ended {
             self.pending.push(Event::default().event("end").data(""));
