@@ -1,9 +1,9 @@
 //! Extracts the arguments of operations from requests, with problem documents as errors.
 
-use axum::extract::rejection::{JsonRejection, QueryRejection};
+use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use url::form_urlencoded;
@@ -19,30 +19,34 @@ pub(crate) struct Json<T>(pub(crate) T);
 #[derive(Debug)]
 pub(crate) struct Query<T>(pub(crate) T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
+impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        // Only objects: serde would also accept a list as the fields in order.
-        let read = axum::Json::<Map<String, Value>>::from_request(request, state).await;
-        let refused = |refused: JsonRejection| {
-            if refused.status() == StatusCode::PAYLOAD_TOO_LARGE {
-                let why = format!("the request is longer than {} KiB", MAX_BODY >> 10);
-                return Problem::new(refused.status(), why);
-            }
-            let status = match refused.status() {
-                // Valid JSON with wrong fields is a bad request too.
-                StatusCode::UNPROCESSABLE_ENTITY => StatusCode::BAD_REQUEST,
-                other => other,
-            };
-            Problem::new(status, without_value(&refused.body_text()))
-        };
-        let axum::Json(fields) = read.map_err(refused)?;
-        let parsed = serde_path_to_error::deserialize(Value::Object(fields));
-        parsed
-            .map(Self)
-            .map_err(|error| Problem::bad_request(describe(&error)))
+    async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
+        match serde_path_to_error::deserialize(read_object(request).await?) {
+            Ok(parsed) => Ok(Self(parsed)),
+            Err(error) => Err(Problem::bad_request(describe(&error))),
+        }
     }
+}
+
+/// Only objects: serde would also accept a list as the fields in order.
+async fn read_object(request: Request) -> Result<Value, Problem> {
+    let read = axum::Json::<Map<String, Value>>::from_request(request, &()).await;
+    let refused = |refused: JsonRejection| {
+        if refused.status() == StatusCode::PAYLOAD_TOO_LARGE {
+            let why = format!("the request is longer than {} KiB", MAX_BODY >> 10);
+            return Problem::new(refused.status(), why);
+        }
+        let status = match refused.status() {
+            // Valid JSON with wrong fields is a bad request too.
+            StatusCode::UNPROCESSABLE_ENTITY => StatusCode::BAD_REQUEST,
+            other => other,
+        };
+        Problem::new(status, without_value(&refused.body_text()))
+    };
+    let axum::Json(fields) = read.map_err(refused)?;
+    Ok(Value::Object(fields))
 }
 
 fn describe(error: &serde_path_to_error::Error<serde_json::Error>) -> String {
@@ -78,21 +82,27 @@ fn without_value(message: &str) -> String {
     parts.unwrap_or_else(|| message.to_owned())
 }
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
+impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
-        let query = parts.uri.query().unwrap_or_default();
-        // PostgreSQL cannot store NUL in text.
-        let with_nul =
-            form_urlencoded::parse(query.as_bytes()).find(|(_, value)| value.contains('\0'));
-        if let Some((name, _)) = with_nul {
-            return Err(Problem::bad_request(format!("{name}: has a NUL in it")));
-        }
-        let read = axum::extract::Query::from_request_parts(parts, state).await;
-        let refused = |refused: QueryRejection| Problem::bad_request(refused.body_text());
-        read.map(|axum::extract::Query(read)| Self(read))
-            .map_err(refused)
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        parse_query(&parts.uri).map(Self)
+    }
+}
+
+pub(crate) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
+    refuse_nul(uri.query().unwrap_or_default())?;
+    match axum::extract::Query::try_from_uri(uri) {
+        Ok(axum::extract::Query(query)) => Ok(query),
+        Err(refused) => Err(Problem::bad_request(refused.body_text())),
+    }
+}
+
+/// PostgreSQL cannot store NUL in text.
+fn refuse_nul(query: &str) -> Result<(), Problem> {
+    match form_urlencoded::parse(query.as_bytes()).find(|(_, value)| value.contains('\0')) {
+        Some((name, _)) => Err(Problem::bad_request(format!("{name}: has a NUL in it"))),
+        None => Ok(()),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Turns the results of operations into responses.
 
-use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use darner_api::clusters::StoredCluster;
@@ -15,8 +14,16 @@ use super::access::with_session;
 use crate::jobs::CreatedJob;
 use crate::operations::session::AccountLogin;
 
+/// Not `axum::Json`: its writer would compile the serializers of stored and streamed types a second time.
 pub(super) fn ok(body: impl Serialize) -> Response {
-    Json(body).into_response()
+    json(serde_json::to_vec(&body))
+}
+
+fn json(body: serde_json::Result<Vec<u8>>) -> Response {
+    match body {
+        Ok(body) => ([(header::CONTENT_TYPE, "application/json")], body).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
 }
 
 pub(super) fn created(body: impl Serialize) -> Response {

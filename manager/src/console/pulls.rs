@@ -154,7 +154,7 @@ pub(super) fn pull_table(
         })
         .column("Most from", |it| main_source(&it.view.record.bytes))
         .time("Started", |it| it.view.record.started_ms);
-    html! { div.pulls { (table.draw_with_links(pulls, empty, |column| sort_link(listing?, column.name))) } }
+    html! { div.pulls { (table.draw_with_links(pulls, empty, &|column| sort_link(listing?, column.name))) } }
 }
 
 /// How a pull ended, or how far it is.

@@ -1,6 +1,8 @@
 //! Lists with filters. These are the API's query parameters, sent with GET, so that the page's address
 //! contains them.
 
+use std::ops::Deref;
+
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
@@ -14,7 +16,7 @@ use sorting::ORDER;
 pub(super) use sorting::SortKey;
 
 use super::layout::ROWS;
-use crate::api::extract::Query;
+use crate::api::extract::parse_query;
 use crate::operations::problem::Problem;
 
 /// A search in a list; empty fields are left out.
@@ -24,6 +26,12 @@ pub(super) struct ListQuery<T> {
     pub(super) query: T,
     /// The same without filters.
     of_all: T,
+    address: ListAddress,
+}
+
+/// The path and the parameters of a list: all of a [`ListQuery`] that is the same for each type of query.
+#[derive(Debug, Clone)]
+pub(super) struct ListAddress {
     at: String,
     parameters: Vec<(String, String)>,
     /// What the form shows. It differs from `parameters` only after a wrong filter.
@@ -68,48 +76,60 @@ impl Filter {
     }
 }
 
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQuery<T> {
+impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for ListQuery<T> {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
-        let query = parts.uri.query().unwrap_or_default();
-        let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes())
-            .map(|(name, value)| (name.into_owned(), value.trim().to_owned()))
-            .filter(|(name, value)| !value.is_empty() && name != "limit")
-            .collect();
-        let at = parts.uri.path().to_owned();
-        let mut with_limit = parameters.clone();
-        // The console pages a sorted list itself.
-        if parameters.iter().any(|(name, _)| name == ORDER) {
-            with_limit.retain(|(name, _)| is_filter(name));
-        }
-        with_limit.push(("limit".to_owned(), ROWS.to_string()));
-        let uri = address(&at, &with_limit).parse();
-        parts.uri = uri.map_err(|_| Problem::bad_request("the address is too long"))?;
-        let Query(query) = Query::from_request_parts(parts, state).await?;
-        parts.uri = Uri::from_static("/?limit=1");
-        let Query(of_all) = Query::from_request_parts(parts, state).await?;
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        let address = ListAddress::of(&parts.uri);
         Ok(Self {
-            query,
-            of_all,
-            at,
-            typed: parameters.clone(),
-            parameters,
+            query: parse_query(&address.of_api_page()?)?,
+            of_all: parse_query(&Uri::from_static("/?limit=1"))?,
+            address,
         })
     }
 }
 
-impl<T> ListQuery<T> {
-    /// Keeps what was typed for [`Self::filters`].
-    pub(super) fn without_filters(self) -> Self
-    where
-        T: Clone,
-    {
+impl<T: Clone> ListQuery<T> {
+    /// Keeps what was typed for [`ListAddress::filters`].
+    pub(super) fn without_filters(mut self) -> Self {
+        self.query = self.of_all.clone();
+        self.address.parameters.clear();
+        self
+    }
+}
+
+impl<T> Deref for ListQuery<T> {
+    type Target = ListAddress;
+
+    fn deref(&self) -> &ListAddress {
+        &self.address
+    }
+}
+
+impl ListAddress {
+    fn of(uri: &Uri) -> Self {
+        let query = uri.query().unwrap_or_default();
+        let parameters: Vec<_> = form_urlencoded::parse(query.as_bytes())
+            .map(|(name, value)| (name.into_owned(), value.trim().to_owned()))
+            .filter(|(name, value)| !value.is_empty() && name != "limit")
+            .collect();
         Self {
-            query: self.of_all.clone(),
-            parameters: Vec::new(),
-            ..self
+            at: uri.path().to_owned(),
+            typed: parameters.clone(),
+            parameters,
         }
+    }
+
+    /// The address with the API's query for one page.
+    fn of_api_page(&self) -> Result<Uri, Problem> {
+        let mut with_limit = self.parameters.clone();
+        // The console pages a sorted list itself.
+        if self.is_sorted() {
+            with_limit.retain(|(name, _)| is_filter(name));
+        }
+        with_limit.push(("limit".to_owned(), ROWS.to_string()));
+        let uri = address(&self.at, &with_limit).parse();
+        uri.map_err(|_| Problem::bad_request("the address is too long"))
     }
 
     /// The address of the first page of this search.

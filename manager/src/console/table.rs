@@ -8,15 +8,20 @@ use super::text;
 /// A table of `T`s with a caption. On phones each row is a card.
 pub(super) struct ConsoleTable<'a, T> {
     caption: String,
+    pub(super) heads: Vec<ColumnHead>,
     pub(super) columns: Vec<ConsoleColumn<'a, T>>,
 }
 
 type OfItem<'a, T, V> = Box<dyn Fn(&T) -> V + Send + Sync + 'a>;
 
-pub(super) struct ConsoleColumn<'a, T> {
+pub(super) struct ColumnHead {
     pub(super) name: &'static str,
     /// Numbers are aligned to the right.
     pub(super) is_number: bool,
+    pub(super) is_sortable: bool,
+}
+
+pub(super) struct ConsoleColumn<'a, T> {
     cell: OfItem<'a, T, Markup>,
     pub(super) sort_key: Option<OfItem<'a, T, SortKey>>,
 }
@@ -33,14 +38,18 @@ impl<'a, T: 'a> ConsoleTable<'a, T> {
     pub(super) fn new(caption: impl Into<String>) -> Self {
         Self {
             caption: caption.into(),
+            heads: Vec::new(),
             columns: Vec::new(),
         }
     }
 
     fn with(mut self, name: &'static str, is_number: bool, cell: OfItem<'a, T, Markup>) -> Self {
-        self.columns.push(ConsoleColumn {
+        self.heads.push(ColumnHead {
             name,
             is_number,
+            is_sortable: false,
+        });
+        self.columns.push(ConsoleColumn {
             cell,
             sort_key: None,
         });
@@ -64,12 +73,13 @@ impl<'a, T: 'a> ConsoleTable<'a, T> {
     }
 
     /// Lets the last column sort the list.
-    pub(super) fn sorted<K: Into<SortKey>>(
-        mut self,
-        key: impl Fn(&T) -> K + Send + Sync + 'a,
-    ) -> Self {
-        if let Some(column) = self.columns.last_mut() {
-            column.sort_key = Some(Box::new(move |item| key(item).into()));
+    pub(super) fn sorted<K: Into<SortKey>>(self, key: impl Fn(&T) -> K + Send + Sync + 'a) -> Self {
+        self.with_sort_key(Box::new(move |item| key(item).into()))
+    }
+
+    fn with_sort_key(mut self, key: OfItem<'a, T, SortKey>) -> Self {
+        if let (Some(head), Some(column)) = (self.heads.last_mut(), self.columns.last_mut()) {
+            (head.is_sortable, column.sort_key) = (true, Some(key));
         }
         self
     }
@@ -103,37 +113,32 @@ impl<'a, T: 'a> ConsoleTable<'a, T> {
 
     /// Without items, the table says what `empty` says.
     pub(super) fn draw(&self, items: &[T], empty: &Markup) -> Markup {
-        self.draw_with_links(items, empty, |_| None)
+        self.draw_with_links(items, empty, &|_| None)
     }
 
     pub(super) fn draw_with_links(
         &self,
         items: &[T],
         empty: &Markup,
-        link: impl Fn(&ConsoleColumn<'_, T>) -> Option<SortLink>,
+        link: &dyn Fn(&ColumnHead) -> Option<SortLink>,
     ) -> Markup {
-        let heads = Vec::from_iter(
-            self.columns
-                .iter()
-                .map(|it| (it.name, it.is_number.then_some("number"), link(it))),
-        );
-        let rows = items
-            .iter()
-            .map(|item| self.columns.iter().map(|it| (it.cell)(item)).collect());
-        draw(&self.caption, &heads, &Vec::from_iter(rows), empty)
+        let cell = |row: usize, column: usize| (self.columns[column].cell)(&items[row]);
+        draw(&self.caption, &self.heads, link, items.len(), &cell, empty)
     }
 }
 
-/// A head is a name, a class and a link.
 fn draw(
     caption: &str,
-    heads: &[(&str, Option<&str>, Option<SortLink>)],
-    rows: &[Vec<Markup>],
+    heads: &[ColumnHead],
+    link: &dyn Fn(&ColumnHead) -> Option<SortLink>,
+    rows: usize,
+    cell: &dyn Fn(usize, usize) -> Markup,
     empty: &Markup,
 ) -> Markup {
-    if rows.is_empty() {
+    if rows == 0 {
         return html! { section.nothing aria-label=(caption) { h2 { (caption) } p { (empty) } } };
     }
+    let class = |head: &ColumnHead| head.is_number.then_some("number");
     let order = |link: &SortLink| {
         link.is_descending
             .map(|is| if is { "descending" } else { "ascending" })
@@ -144,19 +149,20 @@ fn draw(
                 caption { (caption) }
                 thead {
                     tr {
-                        @for (name, class, link) in heads {
-                            th scope="col" class=[class] aria-sort=[link.as_ref().and_then(order)] {
+                        @for head in heads {
+                            @let (name, link) = (head.name, link(head));
+                            th scope="col" class=[class(head)] aria-sort=[link.as_ref().and_then(order)] {
                                 @if let Some(link) = link { a.sort href=(link.href) { (name) } } @else { (name) }
                             }
                         }
                     }
                 }
                 tbody {
-                    @for row in rows {
+                    @for row in 0..rows {
                         tr {
-                            @for (at, ((name, class, _), cell)) in heads.iter().zip(row).enumerate() {
-                                @if at == 0 { th scope="row" { (cell) } }
-                                @else { td class=[class] data-label=(name) { div { (cell) } } }
+                            @for (at, head) in heads.iter().enumerate() {
+                                @if at == 0 { th scope="row" { (cell(row, at)) } }
+                                @else { td class=[class(head)] data-label=(head.name) { div { (cell(row, at)) } } }
                             }
                         }
                     }

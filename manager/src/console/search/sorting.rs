@@ -5,9 +5,9 @@ use darner_api::page::List;
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
-use super::{ListQuery, address, is_filter};
+use super::{ListAddress, ListQuery, address, is_filter};
 use crate::console::layout::{ROWS, next_page_link};
-use crate::console::table::{ConsoleColumn, ConsoleTable, SortLink};
+use crate::console::table::{ColumnHead, ConsoleTable, SortLink};
 use crate::operations::problem::Problem;
 use crate::sort;
 
@@ -62,7 +62,7 @@ fn order_name(column: &str) -> String {
     column.to_lowercase().replace(' ', "-")
 }
 
-impl<Q> ListQuery<Q> {
+impl ListAddress {
     pub(super) fn is_sorted(&self) -> bool {
         !self.parameters(ORDER).is_empty()
     }
@@ -87,14 +87,17 @@ impl<Q> ListQuery<Q> {
 
     /// Sorts a list if it has the requested column, and returns whether it has. A page may have several lists.
     fn sort<T>(&self, table: &ConsoleTable<'_, T>, all: &mut [T]) -> bool {
-        let mut columns = table.columns.iter();
-        match columns.find_map(|it| Some((it.sort_key.as_ref()?, self.is_descending_by(it.name)?)))
-        {
-            Some((key, true)) => sort::by_cached_key(all, |it| std::cmp::Reverse(key(it))),
-            Some((key, false)) => sort::by_cached_key(all, key),
-            None => return false,
+        for (head, column) in table.heads.iter().zip(&table.columns) {
+            match (&column.sort_key, self.is_descending_by(head.name)) {
+                (Some(key), Some(true)) => {
+                    sort::by_cached_key(all, |it| std::cmp::Reverse(key(it)))
+                }
+                (Some(key), Some(false)) => sort::by_cached_key(all, key),
+                _ => continue,
+            }
+            return true;
         }
-        true
+        false
     }
 
     /// Draws all items, in the requested order.
@@ -105,7 +108,7 @@ impl<Q> ListQuery<Q> {
         empty: &Markup,
     ) -> Markup {
         self.sort(table, &mut all);
-        table.draw_with_links(&all, empty, |column| self.sort_link(column))
+        table.draw_with_links(&all, empty, &|head| self.sort_link(head))
     }
 
     /// Sorts all items, and returns the requested page.
@@ -137,14 +140,14 @@ impl<Q> ListQuery<Q> {
         empty: &Markup,
     ) -> Markup {
         html! {
-            (table.draw_with_links(&page.items, empty, |column| self.sort_link(column)))
+            (table.draw_with_links(&page.items, empty, &|head| self.sort_link(head)))
             (next_page_link(&self.path(), page.next.as_deref()))
         }
     }
 
     /// Numbers begin with the largest.
-    fn sort_link<T>(&self, column: &ConsoleColumn<'_, T>) -> Option<SortLink> {
-        let name = column.sort_key.as_ref().map(|_| column.name)?;
+    fn sort_link(&self, column: &ColumnHead) -> Option<SortLink> {
+        let name = column.is_sortable.then_some(column.name)?;
         let is_descending = self.is_descending_by(name);
         let descends = is_descending.map_or(column.is_number, |is| !is);
         let sign = if descends { "-" } else { "" };
