@@ -1,6 +1,6 @@
 //! Makes nodes of Kubernetes ready before their pods come: has kubelets unpack images, and removes the startup taint.
 //!
-//! [`watch`] keeps a copy of the few fields that matter ([`objects`]). [`rollouts`] derives from it which images are
+//! [`watch`] keeps [`objects`] from the few [`fields`] that matter. [`rollouts`] derives from it which images are
 //! needed soon, and [`queue`] when each [`pull`] runs. [`admission`] and [`room`] keep pulls out of the workloads' way. These
 //! are pure, and [`driver`] carries out their decisions.
 //!
@@ -28,6 +28,7 @@ use crate::pulls::wait_writer::PodWaitWriter;
 
 mod admission;
 mod driver;
+mod fields;
 mod limits;
 pub(crate) mod mirror_pods;
 mod mirrors;

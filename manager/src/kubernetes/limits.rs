@@ -1,12 +1,11 @@
 //! The quotas and disruption budgets of a namespace, as far as a pull's pod would touch them. Pure.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::api::{NotUsed, ObjectMeta};
+use kube::api::ObjectMeta;
 use kube::core::{Selector, SelectorExt as _};
-use serde::Deserialize;
 
-use super::objects::{Labels, WatchedObject, count};
+use super::fields::{SpecFields, StatusFields};
+use super::objects::{WatchedObject, count};
 use super::pull::PullPodOptions;
 
 #[derive(Debug)]
@@ -25,35 +24,9 @@ pub(super) struct QuotaPods {
     pub(super) free: usize,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct QuotaSpecFields {
-    hard: Labels,
-    scopes: Vec<String>,
-    scope_selector: ScopeSelectorFields,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ScopeSelectorFields {
-    match_expressions: Vec<ScopeFields>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ScopeFields {
-    scope_name: String,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct QuotaStatusFields {
-    used: Labels,
-}
-
 impl WatchedObject for WatchedQuota {
-    type Spec = QuotaSpecFields;
-    type Status = QuotaStatusFields;
+    type Spec = SpecFields;
+    type Status = StatusFields;
 
     fn new(_: ObjectMeta, spec: Self::Spec, status: Self::Status) -> Self {
         let pods = ["pods", "count/pods"].into_iter().filter_map(|name| {
@@ -92,18 +65,11 @@ pub(super) struct WatchedBudget {
     selector: Option<Selector>,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct BudgetSpecFields {
-    selector: Option<LabelSelector>,
-    min_available: Option<IntOrString>,
-}
-
 impl WatchedObject for WatchedBudget {
-    type Spec = BudgetSpecFields;
-    type Status = NotUsed;
+    type Spec = SpecFields;
+    type Status = StatusFields;
 
-    fn new(_: ObjectMeta, spec: Self::Spec, _: NotUsed) -> Self {
+    fn new(_: ObjectMeta, spec: Self::Spec, _: Self::Status) -> Self {
         let is_number = matches!(spec.min_available, Some(IntOrString::Int(_)));
         let selector = spec.selector.filter(|_| !is_number);
         Self {

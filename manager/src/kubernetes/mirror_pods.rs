@@ -5,12 +5,11 @@ use std::fmt;
 
 use darner_proto::id::HostId;
 use darner_proto::pulls::bounded_text;
-use k8s_openapi::api::core::v1::{Affinity, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ObjectMeta;
-use serde::Deserialize;
 
-use super::objects::{ContainerStatusFields, WatchedObject};
+use super::fields::{PodSpecFields, PodStatusFields};
+use super::objects::WatchedObject;
 use super::watch::ClusterWatch;
 
 /// The scheduler may yet make room.
@@ -52,78 +51,22 @@ pub(super) struct WatchedMirrorPod {
     pending: Option<PendingMirror>,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct MirrorPodSpec {
-    node_name: Option<String>,
-    affinity: Affinity,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct MirrorPodStatus {
-    phase: String,
-    conditions: Vec<PodCondition>,
-    init_container_statuses: Vec<ContainerStatusFields>,
-    container_statuses: Vec<ContainerStatusFields>,
-}
-
-impl MirrorPodSpec {
-    /// A DaemonSet names a pod's node in its affinity, and leaves the rest to the scheduler.
-    fn node(self) -> Option<String> {
-        self.node_name.or_else(|| {
-            let required = self
-                .affinity
-                .node_affinity?
-                .required_during_scheduling_ignored_during_execution?;
-            let mut fields = required
-                .node_selector_terms
-                .into_iter()
-                .filter_map(|it| it.match_fields)
-                .flatten();
-            fields.find(|it| it.key == "metadata.name")?.values?.pop()
-        })
-    }
-}
-
-impl MirrorPodStatus {
-    fn condition(&self, name: &str, status: &str) -> Option<&PodCondition> {
-        self.conditions
-            .iter()
-            .find(|it| it.type_ == name && it.status == status)
-    }
-
-    fn container_problem(&self) -> Option<String> {
-        let containers = self
-            .init_container_statuses
-            .iter()
-            .chain(&self.container_statuses);
-        let mut states = containers.flat_map(|it| it.state.values());
-        let stuck = states.find(|it| !it.is_being_created() && it.reason != "Completed")?;
-        Some(
-            format!("{} {}", stuck.reason, stuck.message)
-                .trim_end()
-                .to_owned(),
-        )
-    }
-}
-
 fn unix_ms(time: &Time) -> u64 {
     time.0.as_millisecond().try_into().unwrap_or(0)
 }
 
 impl WatchedObject for WatchedMirrorPod {
-    type Spec = MirrorPodSpec;
-    type Status = MirrorPodStatus;
+    type Spec = PodSpecFields;
+    type Status = PodStatusFields;
 
     fn new(metadata: ObjectMeta, spec: Self::Spec, status: Self::Status) -> Self {
-        let node: Option<HostId> = spec.node().and_then(|name| name.parse().ok());
-        let unscheduled = status.condition("PodScheduled", "False");
+        let node: Option<HostId> = spec.intended_node().and_then(|name| name.parse().ok());
+        let unscheduled = status.conditions.find("PodScheduled", "False");
         let why = unscheduled
             .and_then(|it| it.message.clone())
             .or_else(|| status.container_problem());
         let is_pending = status.phase == "Pending" && metadata.deletion_timestamp.is_none();
-        let ready = status.condition("Ready", "True");
+        let ready = status.conditions.find("Ready", "True");
         let mut owners = metadata.owner_references.into_iter().flatten();
         Self {
             daemon_set: owners.find(|it| it.kind == "DaemonSet").map(|it| it.name),

@@ -1,5 +1,4 @@
-//! The fields of Kubernetes objects that decisions need. The rest is skipped while parsing, so a large cluster fits in
-//! memory, and the environment of containers is never kept.
+//! What is kept of the watched objects of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -8,10 +7,10 @@ use std::net::IpAddr;
 
 use darner_proto::oci::ImageName;
 use k8s_openapi::api::core::v1::Taint;
-use kube::api::{NotUsed, Object, ObjectMeta};
-use serde::Deserialize;
+use kube::api::{Object, ObjectMeta};
 use serde::de::DeserializeOwned;
 
+use super::fields::{PodSpecFields, PodStatusFields, SpecFields, StatusFields};
 use super::limits::{WatchedBudget, WatchedQuota};
 use super::mirror_pods::WatchedMirrorPod;
 use super::pull::{self, PULL_LABEL};
@@ -90,19 +89,6 @@ pub(super) fn count(quantities: &Labels, resource: &str) -> Option<usize> {
     quantities.get(resource)?.replace('k', "000").parse().ok()
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct StatusCondition {
-    r#type: String,
-    status: String,
-}
-
-fn has_condition(conditions: &[StatusCondition], name: &str, status: &str) -> bool {
-    conditions
-        .iter()
-        .any(|it| it.r#type == name && it.status == status)
-}
-
 /// An image's name, however it was abbreviated. A hash, because each node lists up to fifty images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ImageKey(u64);
@@ -146,39 +132,9 @@ impl WatchedNode {
     }
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct NodeSpecFields {
-    taints: Vec<Taint>,
-    unschedulable: bool,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct NodeStatusFields {
-    addresses: Vec<NodeAddressFields>,
-    allocatable: Labels,
-    conditions: Vec<StatusCondition>,
-    images: Vec<NodeImageFields>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeImageFields {
-    /// `null` for an image without a name.
-    names: Option<Vec<String>>,
-    size_bytes: u64,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct NodeAddressFields {
-    r#type: String,
-    address: String,
-}
-
 impl WatchedObject for WatchedNode {
-    type Spec = NodeSpecFields;
-    type Status = NodeStatusFields;
+    type Spec = SpecFields;
+    type Status = StatusFields;
 
     fn new(metadata: ObjectMeta, spec: Self::Spec, status: Self::Status) -> Self {
         let address = |kind: &str| -> Option<IpAddr> {
@@ -202,9 +158,9 @@ impl WatchedObject for WatchedNode {
             taints: spec.taints,
             address: address("InternalIP").or_else(|| address("ExternalIP")),
             max_pods: count(&status.allocatable, "pods").unwrap_or(usize::MAX),
-            is_ready: has_condition(&status.conditions, "Ready", "True"),
+            is_ready: status.conditions.find("Ready", "True").is_some(),
             is_cordoned: spec.unschedulable,
-            has_disk_pressure: has_condition(&status.conditions, "DiskPressure", "True"),
+            has_disk_pressure: status.conditions.find("DiskPressure", "True").is_some(),
         }
     }
 }
@@ -215,10 +171,10 @@ pub(super) struct WatchedNamespace {
 }
 
 impl WatchedObject for WatchedNamespace {
-    type Spec = NotUsed;
-    type Status = NotUsed;
+    type Spec = SpecFields;
+    type Status = StatusFields;
 
-    fn new(metadata: ObjectMeta, _: NotUsed, _: NotUsed) -> Self {
+    fn new(metadata: ObjectMeta, _: Self::Spec, _: Self::Status) -> Self {
         let opts_in = annotation(&metadata) == Some(true);
         Self { opts_in }
     }
@@ -244,48 +200,9 @@ pub(super) struct WatchedWorkload {
     pub(super) is_paused: bool,
 }
 
-#[derive(Debug, Clone, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct WorkloadSpecFields {
-    template: TemplateFields,
-    #[serde(default)]
-    paused: bool,
-    #[serde(default)]
-    update_strategy: UpdateStrategyFields,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct TemplateFields {
-    #[serde(default)]
-    metadata: ObjectMeta,
-    spec: PodSpecFields,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct UpdateStrategyFields {
-    r#type: String,
-    rolling_update: RollingUpdateFields,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct RollingUpdateFields {
-    partition: u32,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct WorkloadStatusFields {
-    #[serde(alias = "currentNumberScheduled")]
-    replicas: u32,
-    #[serde(alias = "updatedNumberScheduled")]
-    updated_replicas: u32,
-}
-
 impl WatchedObject for WatchedWorkload {
-    type Spec = WorkloadSpecFields;
-    type Status = WorkloadStatusFields;
+    type Spec = SpecFields;
+    type Status = StatusFields;
 
     fn new(metadata: ObjectMeta, spec: Self::Spec, status: Self::Status) -> Self {
         let strategy = &spec.update_strategy;
@@ -337,100 +254,6 @@ impl WatchedPodState {
     }
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct PodSpecFields {
-    node_name: String,
-    init_containers: Vec<ContainerFields>,
-    containers: Vec<ContainerFields>,
-    volumes: Vec<VolumeFields>,
-    image_pull_secrets: Vec<SecretReferenceFields>,
-    pub(super) node_selector: Labels,
-    pub(super) service_account_name: Option<String>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ContainerFields {
-    #[serde(alias = "reference")]
-    pub(super) image: String,
-    #[serde(alias = "pullPolicy")]
-    pub(super) image_pull_policy: String,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct VolumeFields {
-    image: Option<ContainerFields>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct SecretReferenceFields {
-    name: Option<String>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct PodStatusFields {
-    pub(super) phase: String,
-    pub(super) message: String,
-    init_container_statuses: Vec<ContainerStatusFields>,
-    pub(super) container_statuses: Vec<ContainerStatusFields>,
-    conditions: Vec<StatusCondition>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ContainerStatusFields {
-    #[serde(rename = "imageID")]
-    pub(super) image_id: String,
-    /// One entry: `waiting`, `running` or `terminated`.
-    pub(super) state: BTreeMap<String, ContainerStateFields>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ContainerStateFields {
-    pub(super) reason: String,
-    pub(super) message: String,
-}
-
-impl ContainerStateFields {
-    /// Whether the kubelet has not finished creating the container, or has not said.
-    pub(super) fn is_being_created(&self) -> bool {
-        matches!(
-            self.reason.as_str(),
-            "" | "ContainerCreating" | "PodInitializing"
-        )
-    }
-}
-
-impl PodStatusFields {
-    fn is_preparing(&self) -> bool {
-        let containers = self
-            .init_container_statuses
-            .iter()
-            .chain(&self.container_statuses);
-        let mut states = containers.flat_map(|container| &container.state);
-        states.any(|(kind, state)| {
-            kind == "running" || (kind == "waiting" && !state.is_being_created())
-        })
-    }
-}
-
-impl PodSpecFields {
-    /// The containers and volumes whose images the kubelet may pull, in its order.
-    pub(super) fn pulled_containers(&self) -> impl Iterator<Item = &ContainerFields> {
-        let volumes = self.volumes.iter().filter_map(|it| it.image.as_ref());
-        let all = volumes.chain(&self.init_containers).chain(&self.containers);
-        all.filter(|container| container.image_pull_policy != "Never")
-    }
-
-    pub(super) fn pull_secrets(&self) -> Vec<String> {
-        let secrets = self.image_pull_secrets.iter();
-        secrets.filter_map(|secret| secret.name.clone()).collect()
-    }
-}
-
 impl WatchedObject for WatchedPod {
     type Spec = PodSpecFields;
     type Status = PodStatusFields;
@@ -440,7 +263,7 @@ impl WatchedObject for WatchedPod {
             pull::outcome(&status).map_or(WatchedPodState::Pulling, WatchedPodState::Pulled)
         } else if matches!(status.phase.as_str(), "Succeeded" | "Failed") {
             WatchedPodState::Ended
-        } else if has_condition(&status.conditions, "PodScheduled", "False") {
+        } else if status.conditions.find("PodScheduled", "False").is_some() {
             WatchedPodState::Unschedulable
         } else if status.phase == "Running" {
             WatchedPodState::Running

@@ -8,7 +8,8 @@ use std::time::Duration;
 use darner_service::settings::KubernetesSettings;
 use serde_json::{Value, json};
 
-use super::objects::{Labels, ObjectKey, PodStatusFields};
+use super::fields::PodStatusFields;
+use super::objects::{Labels, ObjectKey};
 use crate::jobs::kubelet::KubeletOutcome;
 use crate::users::hash_of;
 

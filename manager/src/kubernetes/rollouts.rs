@@ -8,9 +8,10 @@ use std::collections::{BTreeSet, HashSet};
 use darner_service::kubernetes::KubernetesAccount;
 use k8s_openapi::api::core::v1::ObjectReference;
 
+use super::fields::ContainerFields;
 use super::objects::{
-    ClusterObjects, ContainerFields, ImageKey, ObjectKey, WatchedNode, WatchedPod, WatchedPodState,
-    WatchedWorkload, WorkloadKind,
+    ClusterObjects, ImageKey, ObjectKey, WatchedNode, WatchedPod, WatchedPodState, WatchedWorkload,
+    WorkloadKind,
 };
 use super::pull::{ImageFacts, NodePull, PullKind};
 
