@@ -51,6 +51,19 @@ pub(super) struct ManagerApiClient {
     renewal: String,
 }
 
+/// The body of a successful response, with the method and the path that decide its schema.
+pub(super) struct JsonResponse {
+    method: Method,
+    path: String,
+    json: Value,
+}
+
+impl JsonResponse {
+    pub(super) fn parse<T: DeserializeOwned>(self) -> Result<WithJson<T>, ClientError> {
+        WithJson::parse(&self.method, &self.path, self.json)
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     /// The HTTP client cannot be created.
@@ -270,21 +283,31 @@ impl ManagerApiClient {
         &self,
         request: RequestBuilder,
     ) -> Result<WithJson<T>, ClientError> {
-        let (http, request) = request.build_split();
-        let request = request.map_err(|error| self.unreachable(error))?;
-        let method = request.method().clone();
-        let response = self.send(RequestBuilder::from_parts(http, request)).await?;
-        self.read(&method, response).await
+        self.fetch(request).await?.parse()
     }
 
-    pub(super) async fn read<T: DeserializeOwned>(
+    /// The part of [`Self::json`] that is the same for all types.
+    pub(super) fn fetch(
         &self,
-        method: &Method,
+        request: RequestBuilder,
+    ) -> BoxFuture<'_, Result<JsonResponse, ClientError>> {
+        Box::pin(async move {
+            let (http, request) = request.build_split();
+            let request = request.map_err(|error| self.unreachable(error))?;
+            let method = request.method().clone();
+            let response = self.send(RequestBuilder::from_parts(http, request)).await?;
+            self.read(method, response).await
+        })
+    }
+
+    pub(super) async fn read(
+        &self,
+        method: Method,
         response: Response,
-    ) -> Result<WithJson<T>, ClientError> {
+    ) -> Result<JsonResponse, ClientError> {
         let path = response.url().path().to_owned();
         let json = response.json().await.map_err(|it| self.unreachable(it))?;
-        WithJson::parse(method, &path, json)
+        Ok(JsonResponse { method, path, json })
     }
 
     fn unreachable(&self, error: reqwest::Error) -> ClientError {
@@ -298,7 +321,7 @@ impl ManagerApiClient {
         &self,
         path: &str,
     ) -> Result<WithJson<T>, ClientError> {
-        self.json(self.request(Method::GET, path)).await
+        self.fetch(self.request(Method::GET, path)).await?.parse()
     }
 
     /// Every item of a list, page by page. `filter` is the query.
@@ -311,7 +334,10 @@ impl ManagerApiClient {
         let mut after: Option<String> = None;
         for _ in 0..MAX_PAGES {
             let request = self.request(Method::GET, path).query(filter);
-            let page: WithJson<List<T>> = self.json(request.query(&[("after", &after)])).await?;
+            let page: WithJson<List<T>> = self
+                .fetch(request.query(&[("after", &after)]))
+                .await?
+                .parse()?;
             after.clone_from(&page.next);
             items.extend(page.into_items());
             if after.is_none() {

@@ -106,7 +106,7 @@ impl ApiSession {
         if let Some(version) = response.headers().get(header::ETAG) {
             request = request.header(header::IF_MATCH, version);
         }
-        let body = change(client.read(&Method::GET, response).await?);
+        let body = change(client.read(Method::GET, response).await?.parse()?);
         client.json(request.json(&body)).await
     }
 

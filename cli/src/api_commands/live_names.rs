@@ -17,7 +17,7 @@ use reqwest::Method;
 use serde::de::DeserializeOwned;
 
 use super::cells::{content_names, label_pairs, printable, short_digest, tagged_names};
-use super::client::{ManagerApiClient, env_directory};
+use super::client::{JsonResponse, ManagerApiClient, env_directory};
 use super::collection::ApiCollection;
 use super::paths::{IMAGES, JOBS, NODES, SCHEDULERS, TASKS};
 use super::with_json::WithJson;
@@ -93,16 +93,28 @@ fn completer<T: DeserializeOwned>(
     filter: Option<&'static str>,
     names: impl Fn(&WithJson<T>) -> Vec<DescribedName> + Send + Sync + 'static,
 ) -> ArgValueCompleter {
+    let of_page = move |page: JsonResponse| {
+        let items = page.parse::<List<T>>().map(WithJson::into_items);
+        items.unwrap_or_default().iter().flat_map(&names).collect()
+    };
+    completer_of_pages(paths, filter, Box::new(of_page))
+}
+
+/// The part of [`completer`] that is the same for all types.
+fn completer_of_pages(
+    paths: Vec<&'static str>,
+    filter: Option<&'static str>,
+    names: Box<dyn Fn(JsonResponse) -> Vec<DescribedName> + Send + Sync>,
+) -> ArgValueCompleter {
     ArgValueCompleter::new(move |typed: &OsStr| {
         let typed = typed.to_string_lossy();
         let query = filter.filter(|_| !typed.is_empty());
         let query = query.map(|parameter| (parameter, &*typed));
-        let pages = tokio::time::timeout(TIMEOUT, first_pages::<T>(&paths, query.as_slice()));
+        let pages = tokio::time::timeout(TIMEOUT, first_pages(&paths, query.as_slice()));
         // clap's completers cannot be async.
         let runtime = tokio::runtime::Handle::current();
         let pages = tokio::task::block_in_place(|| runtime.block_on(pages)).unwrap_or_default();
-        let items = pages.into_iter().flat_map(WithJson::into_items);
-        let matches = items.flat_map(|item| names(&item));
+        let matches = pages.into_iter().flat_map(&names);
         let matches = matches.filter(|(name, _)| !name.is_empty() && name.starts_with(&*typed));
         let unique: BTreeMap<_, _> = matches.rev().collect();
         let candidate = |(name, description): DescribedName| {
@@ -112,15 +124,12 @@ fn completer<T: DeserializeOwned>(
     })
 }
 
-async fn first_pages<T: DeserializeOwned>(
-    paths: &[&str],
-    query: &[(&str, &str)],
-) -> Vec<WithJson<List<T>>> {
+async fn first_pages(paths: &[&str], query: &[(&str, &str)]) -> Vec<JsonResponse> {
     let file = login_file_in(std::env::args_os());
     let Ok(client) = ManagerApiClient::logged_in(file.as_deref()) else {
         return Vec::new();
     };
-    let page = |path: &&str| client.json(client.request(Method::GET, path).query(query));
+    let page = |path: &&str| client.fetch(client.request(Method::GET, path).query(query));
     let pages = join_all(paths.iter().map(page)).await;
     pages.into_iter().flatten().collect()
 }

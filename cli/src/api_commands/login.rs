@@ -170,7 +170,7 @@ impl CliLoginSession {
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
         Ok(Self {
             cookie: cookie.unwrap_or_default().to_owned(),
-            started: client.read(&Method::POST, response).await?,
+            started: client.read(Method::POST, response).await?.parse()?,
             client,
         })
     }
