@@ -135,23 +135,8 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Creates a join token that expires after `time` and lets `uses` processes join (`None`: any
-    /// number). The audit log names `by` as its creator.
-    ///
-    /// # Errors
-    /// There are too many tokens, or the database is unavailable.
-    pub async fn create_token(
-        &self,
-        role: Role,
-        uses: Option<u32>,
-        time: Duration,
-        by: &str,
-    ) -> Result<JoinToken, ClusterAuthorityError> {
-        let expires = now_seconds().saturating_add(time.as_secs());
-        self.create_token_until(role, uses, expires, by).await
-    }
-
-    /// The same as [`Self::create_token`], with the expiry as Unix time in seconds.
+    /// Creates a join token that `expires` at a Unix time in seconds, and lets `uses` processes join (`None`: any number).
+    /// The audit log names `by` as its creator.
     ///
     /// # Errors
     /// There are too many tokens, or the database is unavailable.

@@ -29,8 +29,7 @@ mod views;
 use catalog::Catalog;
 pub use digest_prefix::DigestPrefix;
 pub use views::{
-    CatalogBlobView, CatalogHolderView, CatalogImageView, CatalogNameView, ImageCursor,
-    ImageFilter, ImageRow, Visibility,
+    CatalogHolderView, CatalogImageView, ImageCursor, ImageFilter, ImageRow, Visibility,
 };
 
 /// Interval between checks for nodes that have left.

@@ -35,7 +35,7 @@ pub mod unheard;
 
 pub use events::{MembershipAction, MembershipEvent, MembershipRefusal};
 use roster::{Departure, DepartureCause, Roster};
-pub use timing::{KEEP_ALIVE, MISSED_KEEP_ALIVES, REPORT_TIME, Timing};
+pub use timing::Timing;
 
 /// More mirrors are refused: four times the largest cluster that the design is measured for.
 pub const MAX_MIRRORS: usize = 10_000;

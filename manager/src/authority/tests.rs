@@ -8,7 +8,9 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::*;
 use crate::database::testing::TestDatabase;
 
-const HOUR: Duration = Duration::from_secs(3600);
+fn in_an_hour() -> u64 {
+    now_seconds() + 3600
+}
 
 pub(crate) fn settings(more: &[&str]) -> Settings {
     let flags = ["data_dir=/nowhere", "node.id=manager"];
@@ -31,7 +33,7 @@ pub(crate) async fn open_authority(database: ManagerDatabase) -> Authority {
 
 /// Admits a mirror that never registers afterwards.
 pub(crate) async fn admit(authority: &Authority, name: &str) {
-    let token = authority.create_token(Role::Mirror, None, HOUR, "test");
+    let token = authority.create_token_until(Role::Mirror, None, in_an_hour(), "test");
     join(authority, &token.await.unwrap(), name).await.unwrap();
 }
 
@@ -68,7 +70,7 @@ async fn a_token_is_limited_to_its_role_and_uses() {
     for test_db in TestDatabase::each() {
         let authority = opened(&test_db).await;
         let once = authority
-            .create_token(Role::Mirror, Some(1), HOUR, "test")
+            .create_token_until(Role::Mirror, Some(1), in_an_hour(), "test")
             .await
             .unwrap();
         let (_, first) = request().unwrap();
@@ -83,7 +85,7 @@ async fn a_token_is_limited_to_its_role_and_uses() {
             assert_eq!(refused.unwrap_err(), AuthorityRefusal::UsedUp, "{name}");
         }
         let twice = authority
-            .create_token(Role::Seed, Some(2), HOUR, "test")
+            .create_token_until(Role::Seed, Some(2), in_an_hour(), "test")
             .await
             .unwrap();
         join(&authority, &twice, "a").await.unwrap();
@@ -123,7 +125,7 @@ async fn concurrent_joins_do_not_exceed_the_uses_of_a_token() {
     for test_db in TestDatabase::each() {
         let authority = opened(&test_db).await;
         let token = authority
-            .create_token(Role::Mirror, Some(3), HOUR, "test")
+            .create_token_until(Role::Mirror, Some(3), in_an_hour(), "test")
             .await
             .unwrap();
         let joins = (0..8).map(|number| {
@@ -141,7 +143,7 @@ async fn a_token_expires_and_its_secret_is_stored_nowhere() {
     for test_db in TestDatabase::each() {
         let authority = opened(&test_db).await;
         let expired = authority
-            .create_token(Role::Mirror, None, Duration::ZERO, "test")
+            .create_token_until(Role::Mirror, None, now_seconds(), "test")
             .await
             .unwrap();
         let refused = join(&authority, &expired, "a").await.unwrap_err();
@@ -154,7 +156,7 @@ async fn a_token_expires_and_its_secret_is_stored_nowhere() {
         );
         assert_eq!(authority.tokens().await.unwrap(), []);
         let token = authority
-            .create_token(Role::Mirror, Some(5), HOUR, "test")
+            .create_token_until(Role::Mirror, Some(5), in_an_hour(), "test")
             .await
             .unwrap();
         join(&authority, &token, "a").await.unwrap();
@@ -173,7 +175,7 @@ async fn only_the_key_of_a_request_is_used() {
     let test_db = TestDatabase::file();
     let authority = opened(&test_db).await;
     let token = authority
-        .create_token(Role::Mirror, None, HOUR, "test")
+        .create_token_until(Role::Mirror, None, in_an_hour(), "test")
         .await
         .unwrap();
     let key = KeyPair::generate().unwrap();
@@ -223,7 +225,7 @@ async fn only_certificates_issued_after_a_revocation_are_trusted() {
     for test_db in TestDatabase::each() {
         let authority = opened(&test_db).await;
         let token = authority
-            .create_token(Role::Mirror, None, HOUR, "test")
+            .create_token_until(Role::Mirror, None, in_an_hour(), "test")
             .await
             .unwrap();
         let peer = async |token: &JoinToken, name: &str| {
@@ -234,7 +236,7 @@ async fn only_certificates_issued_after_a_revocation_are_trusted() {
         let other = peer(&token, "node-2").await;
         authority.revoke(&id("node-1"), "test").await.unwrap();
         let trust = authority.trust().await.unwrap();
-        let created = authority.create_token(Role::Mirror, Some(1), HOUR, "test");
+        let created = authority.create_token_until(Role::Mirror, Some(1), in_an_hour(), "test");
         let after = peer(&created.await.unwrap(), "node-1").await;
         assert!(trust.is_revoked(&before.id, before.not_before));
         assert!(!trust.is_revoked(&after.id, after.not_before));
@@ -330,7 +332,7 @@ async fn two_managers_over_one_database_are_one_authority() {
     assert_eq!(trust.authorities.len(), 1);
     assert_eq!(two.trust().await.unwrap(), trust);
     let token = one
-        .create_token(Role::Seed, Some(1), HOUR, "test")
+        .create_token_until(Role::Seed, Some(1), in_an_hour(), "test")
         .await
         .unwrap();
     join(&two, &token, "a").await.unwrap();
@@ -374,7 +376,7 @@ async fn a_sealed_signing_key_needs_its_seal_key() {
         assert!(!document().await.contains(&key));
         assert_eq!(sealed.state().await.unwrap(), before);
         let token = sealed
-            .create_token(Role::Mirror, None, HOUR, "test")
+            .create_token_until(Role::Mirror, None, in_an_hour(), "test")
             .await
             .unwrap();
         join(&sealed, &token, "a").await.unwrap();

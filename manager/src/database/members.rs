@@ -107,11 +107,6 @@ impl StoredMembers {
         Ok((stored_members, all))
     }
 
-    /// This process's identity.
-    pub fn replica(&self) -> &Replica {
-        &self.replica
-    }
-
     /// Stores `wanted` in one transaction. Returns the other managers' members if the database is
     /// shared.
     ///

@@ -64,8 +64,6 @@ pub struct ImageRow {
 pub struct CatalogImageView {
     /// The digest of its manifest.
     pub digest: Digest,
-    /// Whether it is private in every repository.
-    pub private: bool,
     pub names: Vec<CatalogNameView>,
     /// `os/architecture[/variant]`, or empty if not known.
     pub platform: String,
@@ -187,7 +185,9 @@ impl Catalog {
     /// Finds an image by the digest of its manifest.
     pub fn image(&self, visibility: Visibility, digest: &Digest) -> Option<CatalogImageView> {
         let images = self.visible_entries(visibility, digest);
-        let first = images.first()?;
+        if images.is_empty() {
+            return None;
+        }
         let names = images.iter().flat_map(|image| {
             image.names.keys().map(|repository| CatalogNameView {
                 repository: repository.clone(),
@@ -202,7 +202,6 @@ impl Catalog {
 
         Some(CatalogImageView {
             digest: *digest,
-            private: first.key.private,
             names: names.collect(),
             platform: facts
                 .map(|facts| facts.platform.clone())

@@ -6,12 +6,12 @@ use darner_proto::id::Role;
 
 /// Keep-alive interval of a cluster of normal size. With [`MISSED_KEEP_ALIVES`], a dead host is out
 /// of the lists after six seconds.
-pub const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// A host is dropped after this many missed keep-alives: two can be lost to a pause or a reconnect.
-pub const MISSED_KEEP_ALIVES: u32 = 3;
+const MISSED_KEEP_ALIVES: u32 = 3;
 /// How long members need to reconnect to a restarted manager: they back off for up to five seconds,
 /// and connecting may take three more.
-pub const REPORT_TIME: Duration = Duration::from_secs(10);
+const REPORT_TIME: Duration = Duration::from_secs(10);
 /// Rate at which mirrors' keep-alives are spread out, per second. One costs some 200 us (measured
 /// with e2e/bench manager), and most of a core should be left for people.
 const KEEP_ALIVES_PER_SECOND: u32 = 1250;
