@@ -355,22 +355,23 @@ impl RoutedFileClients {
         }
     }
 
-    /// Sends `HEAD`. Falls back to a `GET` of one byte if the host refuses it (as storage services do for signed URLs),
+    /// Sends `HEAD`, unless the URL is signed for one method. Falls back to a `GET` of one byte if the host refuses it,
     /// closes the connection, or sends no size.
     async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, UpstreamFault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(None)).await;
         let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
-        let none = HeaderMap::new();
-        let answer =
-            with_headers_timeout(self.reach(&Method::HEAD, url, &none, follows, false)).await;
-        let mut answer = match answer {
-            Ok(answer) if !should_try_get(&answer) => answer,
-            Err(fault) if !fault.should_try_get() => return Err(fault),
-            _ => {
-                let one = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
-                with_headers_timeout(self.reach(&Method::GET, url, &one, follows, false)).await?
+        if !is_signed_for_one_method(url) {
+            let none = HeaderMap::new();
+            let head = self.reach(&Method::HEAD, url, &none, follows, false);
+            match with_headers_timeout(head).await {
+                Ok(mut answer) if !should_try_get(&answer) => return Ok(described(&mut answer)),
+                Err(fault) if !fault.should_try_get() => return Err(fault),
+                _ => {}
             }
-        };
+        }
+        let one = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
+        let get = self.reach(&Method::GET, url, &one, follows, false);
+        let mut answer = with_headers_timeout(get).await?;
         Ok(described(&mut answer))
     }
 
@@ -552,6 +553,12 @@ impl RoutedFileClients {
             fault => fault,
         })
     }
+}
+
+/// The signatures of S3 and of Google's storage cover the request's method, so these refuse `HEAD` for a download's URL.
+fn is_signed_for_one_method(url: &Url) -> bool {
+    url.query_pairs()
+        .any(|(name, _)| name == "X-Amz-Signature" || name == "X-Goog-Signature")
 }
 
 /// Whether to fall back to `GET` after this response to a `HEAD`.

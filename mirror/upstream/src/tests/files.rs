@@ -124,6 +124,19 @@ async fn a_refused_head_falls_back_to_a_one_byte_get() {
 }
 
 #[tokio::test]
+async fn a_url_that_is_signed_for_get_costs_no_refused_head() {
+    for signature in ["X-Amz-Signature=1", "X-Goog-Signature=1"] {
+        let server = MockServer::start(served);
+        let (files, mut url) = for_server(&server);
+        url.set_query(Some(signature));
+        let head = files.head(&url, true).await.unwrap();
+        assert_eq!((head.status.as_u16(), head.size), (200, Some(10)));
+        let methods: Vec<_> = server.seen().into_iter().map(|it| it.method).collect();
+        assert_eq!(methods, [Method::GET]);
+    }
+}
+
+#[tokio::test]
 async fn no_host_leads_to_this_machine_unless_a_route_says_so() {
     let server = MockServer::start(served);
     let url = Url::parse(&server.url_as_localhost()).unwrap();
