@@ -3,7 +3,7 @@
 //!
 //! A local file is skipped if it has the listed digest, or without one if its date matches the server's.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -23,8 +23,10 @@ use crate::run::{say, show};
 use crate::transfer::progress::Progress;
 use crate::transfer::{ExpectedContent, TransferEvent, blocking};
 
-/// Concurrent downloads, as many as a browser would fetch from one host.
-const MAX_CONCURRENT_FILES: usize = 6;
+/// Concurrent requests to a web server, as many as a browser would send to one host.
+const MAX_WEB_REQUESTS: usize = 6;
+/// The same for a cloud's storage and the Hugging Face Hub, which are built for more. Small files mostly wait for round trips.
+const MAX_CLOUD_REQUESTS: usize = 16;
 /// The depth without `--depth`.
 const MAX_DEPTH: usize = 16;
 /// Files whose names end so are pages.
@@ -54,6 +56,7 @@ pub(super) struct ListedTreeFile {
 struct Tree<'a> {
     args: &'a GetArgs,
     client: &'a GetClient,
+    max_requests: usize,
     /// Each local path, with whether it is a directory. Not the URLs: two directories may redirect to one.
     seen: BTreeSet<(PathBuf, bool)>,
     downloaded: usize,
@@ -73,7 +76,7 @@ pub(super) async fn get(args: &GetArgs, start: &Url) -> Result<(), GetError> {
     };
     first.set_directory(true);
     tree.is_new(&first);
-    let listed = tree.list(&first).await?;
+    let listed = list(&client, &first).await?;
     let listed = tree.admit(&first, listed)?;
     let mut files = tree.below(listed).await?;
     if files.is_empty() && tree.failed == 0 {
@@ -146,6 +149,10 @@ impl<'a> Tree<'a> {
         Self {
             args,
             client,
+            max_requests: match &args.what {
+                GetTarget::Url(url) if url.scheme() != "hf" => MAX_WEB_REQUESTS,
+                _ => MAX_CLOUD_REQUESTS,
+            },
             seen: BTreeSet::new(),
             downloaded: 0,
             failed: 0,
@@ -180,30 +187,31 @@ impl<'a> Tree<'a> {
         self.seen.insert((entry.path.clone(), entry.is_directory()))
     }
 
-    /// All files in these and in the directories below.
-    async fn below(&mut self, found: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
-        let (mut files, mut queue) = (Vec::new(), VecDeque::from(found));
-        while let Some(mut found) = queue.pop_front() {
-            if !found.is_directory() {
-                files.push(found);
-                continue;
-            }
-            if !found.maybe_page && !self.may_enter(&found) {
-                continue;
-            }
-            let listed = self.list(&found).await;
-            let is_no_directory = match &listed {
-                Ok(listed) => listed.is_empty(),
-                Err(error) => error.says_no_directory(),
-            };
-            match listed {
-                _ if found.maybe_page && is_no_directory => {
-                    found.set_directory(false);
-                    files.push(found);
+    /// All files in these and in the directories below, which are listed level by level.
+    async fn below(&mut self, mut level: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
+        let (client, mut files) = (self.client, Vec::new());
+        while !level.is_empty() {
+            files.extend(level.extract_if(.., |found| !found.is_directory()));
+            level.retain(|found| found.maybe_page || self.may_enter(found));
+            let listings = std::mem::take(&mut level).into_iter().map(async |found| {
+                let listed = list(client, &found).await;
+                (found, listed)
+            });
+            let mut listings = stream::iter(listings).buffered(self.max_requests);
+            while let Some((mut found, listed)) = listings.next().await {
+                let is_no_directory = match &listed {
+                    Ok(listed) => listed.is_empty(),
+                    Err(error) => error.says_no_directory(),
+                };
+                match listed {
+                    _ if found.maybe_page && is_no_directory => {
+                        found.set_directory(false);
+                        files.push(found);
+                    }
+                    Ok(_) if found.maybe_page && !self.may_enter(&found) => {}
+                    Ok(listed) => level.extend(self.admit(&found, listed)?),
+                    Err(error) => self.record_failure(&found.path, error),
                 }
-                Ok(_) if found.maybe_page && !self.may_enter(&found) => {}
-                Ok(listed) => queue.extend(self.admit(&found, listed)?),
-                Err(error) => self.record_failure(&found.path, error),
             }
         }
         Ok(files)
@@ -219,25 +227,6 @@ impl<'a> Tree<'a> {
             None => self.record_failure(path, GetError::TooDeep { limit }),
         }
         false
-    }
-
-    async fn list(&self, directory: &TreeEntry) -> Result<Vec<ListingEntry>, GetError> {
-        if directory.is_object() {
-            return self.client.objects_in(&directory.url).await;
-        }
-        let read = async |response: GetResponse| {
-            let page = response.url.clone().filter(|_| response.is_page());
-            let page = page.ok_or(GetError::NoListing)?;
-            let leads_up = page.join(".").is_ok_and(|listed| {
-                listed != directory.url && directory.url.as_str().starts_with(listed.as_str())
-            });
-            if leads_up && directory.depth > 0 {
-                return Err(GetError::RedirectsUpwards);
-            }
-            let html = response.list(MAX_PAGE).await?;
-            Ok(entries(&page, &String::from_utf8_lossy(&html)))
-        };
-        self.client.fetch(&directory.target(), read).await
     }
 
     /// The entries of a directory's listing that were not seen before.
@@ -300,7 +289,7 @@ impl<'a> Tree<'a> {
             let outcome = download_file(client, &found, output, &progress).await;
             (found, outcome)
         });
-        let mut outcomes = stream::iter(outcomes).buffer_unordered(MAX_CONCURRENT_FILES);
+        let mut outcomes = stream::iter(outcomes).buffer_unordered(self.max_requests);
         let mut pages = Vec::new();
         while let Some((mut found, outcome)) = outcomes.next().await {
             match outcome {
@@ -332,6 +321,25 @@ impl<'a> Tree<'a> {
         }
         Ok(pages)
     }
+}
+
+async fn list(client: &GetClient, directory: &TreeEntry) -> Result<Vec<ListingEntry>, GetError> {
+    if directory.is_object() {
+        return client.objects_in(&directory.url).await;
+    }
+    let read = async |response: GetResponse| {
+        let page = response.url.clone().filter(|_| response.is_page());
+        let page = page.ok_or(GetError::NoListing)?;
+        let leads_up = page.join(".").is_ok_and(|listed| {
+            listed != directory.url && directory.url.as_str().starts_with(listed.as_str())
+        });
+        if leads_up && directory.depth > 0 {
+            return Err(GetError::RedirectsUpwards);
+        }
+        let html = response.list(MAX_PAGE).await?;
+        Ok(entries(&page, &String::from_utf8_lossy(&html)))
+    };
+    client.fetch(&directory.target(), read).await
 }
 
 async fn make_directory(directory: PathBuf, created: &Arc<CreatedPaths>) -> Result<(), GetError> {

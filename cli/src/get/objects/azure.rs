@@ -10,7 +10,7 @@ use object_store::path::Path;
 use object_store::signer::Signer as _;
 use reqwest::{Method, Url};
 
-use super::connection::StorageResponseRecorder;
+use super::connection::StorageConnector;
 use super::storage::{
     SIGNED_URL_LIFETIME, StorageVariables, is_plain, problem, retries, unsigned_url,
 };
@@ -47,11 +47,7 @@ pub(super) struct AzureContainer {
 }
 
 impl AzureContainer {
-    pub(super) fn open(
-        url: &Url,
-        variables: &StorageVariables,
-        recorder: &StorageResponseRecorder,
-    ) -> object_store::Result<Self> {
+    pub(super) fn open(url: &Url, variables: &StorageVariables) -> object_store::Result<Self> {
         let variable = |name: &str| variables.get(name).map(String::as_str);
         let field = |name: &str| {
             let mut fields = variable("AZURE_STORAGE_CONNECTION_STRING")?.split(';');
@@ -97,7 +93,7 @@ impl AzureContainer {
         let builder = builder
             .with_retry(retries())
             .with_crypto_provider(signing.clone())
-            .with_http_connector(recorder.editing(signing::start_key_early));
+            .with_http_connector(StorageConnector::editing(signing::start_key_early));
         Ok(Self {
             client: builder.build()?,
             url: format!("{}/{container}", service.trim_end_matches('/')),

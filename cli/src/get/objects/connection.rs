@@ -1,6 +1,7 @@
 //! The HTTP client of the storage library. It records the status of each response, which the library's errors contain
 //! only as text, and removes names from listings that the library rejects.
 
+use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -9,7 +10,6 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
-use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE};
 
@@ -18,62 +18,58 @@ use super::{rejected, s3};
 /// Changes requests for which the library has no option.
 type RequestEdit = dyn Fn(&mut HttpRequest) + Send + Sync;
 
-/// The responses of a storage.
+tokio::task_local! {
+    /// The responses to the running call. Calls that run at the same time share the library's client.
+    static RESPONSES: RefCell<StorageResponses>;
+}
+
+/// What a storage has answered to one call of the library.
+#[derive(Debug, Default)]
+pub(super) struct StorageResponses {
+    /// The host and status of the last response, if it was an error of the client.
+    pub(super) refusal: Option<(String, StatusCode)>,
+    /// The bucket's region, if a refusal has named it.
+    pub(super) region: Option<String>,
+    /// The listed names that the library rejects.
+    pub(super) rejected: Vec<String>,
+}
+
+/// Runs a call of the library, and returns its outcome with the storage's responses.
+pub(super) async fn with_responses<T>(call: impl Future<Output = T>) -> (T, StorageResponses) {
+    let recorded = async { (call.await, RESPONSES.with(RefCell::take)) };
+    RESPONSES.scope(RefCell::default(), recorded).await
+}
+
+fn record(change: impl FnOnce(&mut StorageResponses)) {
+    let _ = RESPONSES.try_with(|responses| change(&mut responses.borrow_mut()));
+}
+
+/// Makes the library's HTTP clients.
 #[derive(Clone, Default)]
-pub(super) struct StorageResponseRecorder {
-    recorded: Arc<Mutex<RecordedStorageResponses>>,
+pub(super) struct StorageConnector {
     edit: Option<Arc<RequestEdit>>,
 }
 
-impl std::fmt::Debug for StorageResponseRecorder {
+impl std::fmt::Debug for StorageConnector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.recorded.fmt(f)
+        f.write_str("StorageConnector")
     }
 }
 
-#[derive(Debug, Default)]
-struct RecordedStorageResponses {
-    /// The host and status of the last response.
-    last: Option<(String, StatusCode)>,
-    /// The bucket's region, if a refusal has named it.
-    region: Option<String>,
-    rejected: Vec<String>,
-}
-
-impl StorageResponseRecorder {
-    /// A clone whose clients apply `edit` to each request.
-    pub(super) fn editing(&self, edit: impl Fn(&mut HttpRequest) + Send + Sync + 'static) -> Self {
+impl StorageConnector {
+    /// A connector whose clients apply `edit` to each request.
+    pub(super) fn editing(edit: impl Fn(&mut HttpRequest) + Send + Sync + 'static) -> Self {
         Self {
-            recorded: self.recorded.clone(),
             edit: Some(Arc::new(edit)),
         }
     }
-
-    pub(super) fn forget_response(&self) {
-        self.recorded.lock().last = None;
-    }
-
-    pub(super) fn take_region(&self) -> Option<String> {
-        self.recorded.lock().region.take()
-    }
-
-    /// The last response, if it was an error of the client.
-    pub(super) fn refusal(&self) -> Option<(String, StatusCode)> {
-        let last = self.recorded.lock().last.clone();
-        last.filter(|(_, status)| status.is_client_error())
-    }
-
-    /// Returns the rejected names that were listed since the last call.
-    pub(super) fn take_rejected(&self) -> Vec<String> {
-        std::mem::take(&mut self.recorded.lock().rejected)
-    }
 }
 
-impl HttpConnector for StorageResponseRecorder {
+impl HttpConnector for StorageConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(RecordingHttpClient {
             client: ReqwestConnector::default().connect(options)?,
-            recorder: self.clone(),
+            connector: self.clone(),
         }))
     }
 }
@@ -81,25 +77,26 @@ impl HttpConnector for StorageResponseRecorder {
 #[derive(Debug)]
 struct RecordingHttpClient {
     client: HttpClient,
-    recorder: StorageResponseRecorder,
+    connector: StorageConnector,
 }
 
 type StorageHttpResult = Result<HttpResponse, HttpError>;
 
 impl RecordingHttpClient {
     async fn response(&self, mut request: HttpRequest) -> StorageHttpResult {
-        if let Some(edit) = &self.recorder.edit {
+        if let Some(edit) = &self.connector.edit {
             edit(&mut request);
         }
         let host = request.uri().host().unwrap_or_default().to_owned();
         let response = self.client.execute(request).await;
         let status = response.as_ref().ok().map(|response| response.status());
-        self.recorder.recorded.lock().last = status.map(|status| (host, status));
+        let refused = status.filter(StatusCode::is_client_error);
+        record(|it| it.refusal = refused.map(|status| (host, status)));
         let response = response?;
         if s3::may_name_region(response.status()) {
             let (parts, body) = response.into_parts();
             let body = body.bytes().await?;
-            self.recorder.recorded.lock().region = s3::named_region(&parts.headers, &body);
+            record(|it| it.region = s3::named_region(&parts.headers, &body));
             return Ok(HttpResponse::from_parts(parts, body.into()));
         }
         let media_type = response.headers().get(CONTENT_TYPE);
@@ -126,7 +123,7 @@ impl RecordingHttpClient {
         let separated = rejected::separate(&text);
         let (rest, rejected) =
             separated.map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;
-        self.recorder.recorded.lock().rejected.extend(rejected);
+        record(|it| it.rejected.extend(rejected));
         parts.headers.remove(CONTENT_LENGTH);
         Ok(HttpResponse::from_parts(parts, rest.into()))
     }

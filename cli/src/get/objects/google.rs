@@ -12,7 +12,7 @@ use object_store::path::Path;
 use object_store::signer::Signer as _;
 use reqwest::{Method, Url};
 
-use super::connection::StorageResponseRecorder;
+use super::connection::{StorageConnector, with_responses};
 use super::storage::{
     SIGNED_URL_LIFETIME, StorageVariables, problem, retries, signing_options, unsigned_url,
 };
@@ -33,14 +33,10 @@ pub(super) struct GoogleBucket {
 }
 
 impl GoogleBucket {
-    pub(super) fn open(
-        url: &Url,
-        variables: &StorageVariables,
-        recorder: &StorageResponseRecorder,
-    ) -> object_store::Result<Self> {
+    pub(super) fn open(url: &Url, variables: &StorageVariables) -> object_store::Result<Self> {
         let connector = match variables.get(IAM_VARIABLE).cloned() {
-            Some(iam) => recorder.editing(move |request| send_to_iam_at(&iam, request)),
-            None => recorder.clone(),
+            Some(iam) => StorageConnector::editing(move |request| send_to_iam_at(&iam, request)),
+            None => StorageConnector::default(),
         };
         let builder = GoogleCloudStorageBuilder::from_env().with_url(url.as_str());
         let client = builder
@@ -61,16 +57,15 @@ impl GoogleBucket {
         &mut self,
         key: &Path,
         version: Option<&ObjectVersion>,
-        recorder: &StorageResponseRecorder,
     ) -> object_store::Result<ObjectRequest> {
         let token = self.client.credentials().get_credential().await?;
         if self.unsigned.is_none() {
             let options = signing_options(version);
-            let signed = self
-                .client
-                .signed_url_opts(Method::GET, key, SIGNED_URL_LIFETIME, &options)
-                .await;
-            let why = match (signed, recorder.refusal()) {
+            let signing =
+                self.client
+                    .signed_url_opts(Method::GET, key, SIGNED_URL_LIFETIME, &options);
+            let (signed, responses) = with_responses(signing).await;
+            let why = match (signed, responses.refusal) {
                 (Ok(url), _) => return Ok(ObjectRequest::signed(url)),
                 (Err(_), Some((host, status))) => format!("the host {host} answers {status}"),
                 (Err(error), None) => error.to_string(),

@@ -9,12 +9,11 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::signer::Signer as _;
-use object_store::{ListResult, ObjectStore as _};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode, Url};
 
 use super::super::client::RefusingResponse;
-use super::connection::StorageResponseRecorder;
+use super::connection::StorageConnector;
 use super::storage::{
     SIGNED_URL_LIFETIME, StorageVariables, is_plain, problem, retries, signing_options,
 };
@@ -26,8 +25,7 @@ const REGION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct S3Bucket {
     builder: AmazonS3Builder,
-    client: AmazonS3,
-    recorder: StorageResponseRecorder,
+    pub(super) client: AmazonS3,
     /// The region that the storage has named. It is followed once.
     named_region: Option<String>,
 }
@@ -37,7 +35,6 @@ impl S3Bucket {
         url: &Url,
         profile: Option<&str>,
         variables: &StorageVariables,
-        recorder: &StorageResponseRecorder,
     ) -> object_store::Result<Self> {
         let read = |variable: &str, default: &str| {
             let path = variables.get(variable).map_or(default, String::as_str);
@@ -55,7 +52,7 @@ impl S3Bucket {
             .with_url(url.as_str())
             .with_retry(retries())
             .with_credentials(Arc::new(RenewedAwsKeys::new(settings.keys)))
-            .with_http_connector(recorder.clone());
+            .with_http_connector(StorageConnector::default());
         for (name, value) in settings.options {
             // Ignore entries that the library does not know.
             if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
@@ -69,7 +66,6 @@ impl S3Bucket {
         Ok(Self {
             client: builder.clone().build()?,
             builder,
-            recorder: recorder.clone(),
             named_region: None,
         })
     }
@@ -86,17 +82,6 @@ impl S3Bucket {
         signed.await.map(ObjectRequest::signed)
     }
 
-    pub(super) async fn list(&mut self, prefix: &Path) -> object_store::Result<ListResult> {
-        let listed = self.client.list_with_delimiter(Some(prefix)).await;
-        match self.recorder.take_region() {
-            Some(region) if listed.is_err() && self.named_region.is_none() => {
-                self.move_to(region)?;
-                self.client.list_with_delimiter(Some(prefix)).await
-            }
-            _ => listed,
-        }
-    }
-
     /// Takes the refusal of a `signed` URL. Returns whether a new signature would be for another region.
     pub(super) async fn follow_region(&mut self, signed: &Url, refusal: &RefusingResponse) -> bool {
         if self.named_region.is_none() && may_name_region(refusal.status) {
@@ -104,7 +89,7 @@ impl S3Bucket {
             if region.is_none() && refusal.status.is_redirection() {
                 region = self.ask_region().await;
             }
-            if region.is_none_or(|region| self.move_to(region).is_err()) {
+            if !region.is_some_and(|region| self.move_to(region)) {
                 return false;
             }
         }
@@ -130,10 +115,16 @@ impl S3Bucket {
         named_region(client.head(url).send().await.ok()?.headers(), &[])
     }
 
-    fn move_to(&mut self, region: String) -> object_store::Result<()> {
-        self.client = self.builder.clone().with_region(&region).build()?;
-        self.named_region = Some(region);
-        Ok(())
+    /// Returns whether later requests go to this region, and earlier ones did not.
+    pub(super) fn move_to(&mut self, region: String) -> bool {
+        if self.named_region.is_some() {
+            return false;
+        }
+        let Ok(client) = self.builder.clone().with_region(&region).build() else {
+            return false;
+        };
+        (self.client, self.named_region) = (client, Some(region));
+        true
     }
 }
 

@@ -15,7 +15,7 @@ use super::super::GetError;
 use super::super::client::RefusingResponse;
 use super::super::listing::{self, ListingEntry};
 use super::azure::AzureContainer;
-use super::connection::StorageResponseRecorder;
+use super::connection::{StorageResponses, with_responses};
 use super::google::GoogleBucket;
 use super::s3::S3Bucket;
 use super::{ObjectRequest, ObjectVersion};
@@ -40,9 +40,7 @@ pub(super) type StorageVariables = BTreeMap<String, String>;
 pub(in crate::get) struct Objects {
     profile: Option<String>,
     variables: StorageVariables,
-    /// Locked for each call, so that the recorded responses are those of that call.
     bucket: OnceCell<Mutex<CloudBucket>>,
-    recorder: StorageResponseRecorder,
 }
 
 enum CloudBucket {
@@ -65,7 +63,6 @@ impl Objects {
             profile,
             variables: variables.filter(|(_, value)| !value.is_empty()).collect(),
             bucket: OnceCell::new(),
-            recorder: StorageResponseRecorder::default(),
         }
     }
 
@@ -73,12 +70,15 @@ impl Objects {
         let (key, mut bucket) = (key(url)?, self.bucket(url).await?);
         let version = ObjectVersion::of(url);
         let version = version.as_ref();
-        let request = match &mut *bucket {
-            CloudBucket::S3(bucket) => bucket.request(&key, version).await,
-            CloudBucket::Google(bucket) => bucket.request(&key, version, &self.recorder).await,
-            CloudBucket::Azure(container) => container.request(&key, version).await,
-        };
-        request.map_err(|error| self.failed(&error))
+        let (request, responses) = with_responses(async {
+            match &mut *bucket {
+                CloudBucket::S3(bucket) => bucket.request(&key, version).await,
+                CloudBucket::Google(bucket) => bucket.request(&key, version).await,
+                CloudBucket::Azure(container) => container.request(&key, version).await,
+            }
+        })
+        .await;
+        request.map_err(|error| failed(&error, &responses))
     }
 
     /// Lists one directory.
@@ -86,14 +86,22 @@ impl Objects {
         &self,
         directory: &Url,
     ) -> Result<Vec<ListingEntry>, GetError> {
-        let (prefix, mut bucket) = (key(directory)?, self.bucket(directory).await?);
-        let listed = match &mut *bucket {
-            CloudBucket::S3(bucket) => bucket.list(&prefix).await,
-            CloudBucket::Google(bucket) => bucket.client.list_with_delimiter(Some(&prefix)).await,
-            CloudBucket::Azure(bucket) => bucket.client.list_with_delimiter(Some(&prefix)).await,
+        let prefix = key(directory)?;
+        let (listed, responses) = loop {
+            // The bucket is not locked during the request, so that several directories can be listed at once.
+            let client = self.bucket(directory).await?.client();
+            let listing = client.list_with_delimiter(Some(&prefix));
+            let (listed, mut responses) = with_responses(listing).await;
+            if let Some(region) = responses.region.take().filter(|_| listed.is_err())
+                && let CloudBucket::S3(bucket) = &mut *self.bucket(directory).await?
+                && bucket.move_to(region)
+            {
+                continue;
+            }
+            break (listed, responses);
         };
-        let rejected = self.recorder.take_rejected().into_iter();
-        let listed = listed.map_err(|error| self.failed(&error))?;
+        let listed = listed.map_err(|error| failed(&error, &responses))?;
+        let rejected = responses.rejected.into_iter();
         let all = entries(directory, &prefix, &listed).into_iter();
         let rejected = rejected.map(|name| ListingEntry::InvalidName(below(&prefix, &name)));
         Ok(all.chain(rejected).collect())
@@ -118,28 +126,36 @@ impl Objects {
         let bucket = self
             .bucket
             .get_or_try_init(|| async { self.open(url).map(Mutex::new) });
-        let bucket = bucket.await?.lock().await;
-        self.recorder.forget_response();
-        Ok(bucket)
+        Ok(bucket.await?.lock().await)
     }
 
     fn open(&self, url: &Url) -> Result<CloudBucket, GetError> {
-        let (variables, recorder) = (&self.variables, &self.recorder);
+        let variables = &self.variables;
         let bucket = match url.scheme() {
-            "s3" => S3Bucket::open(url, self.profile.as_deref(), variables, recorder)
+            "s3" => S3Bucket::open(url, self.profile.as_deref(), variables)
                 .map(|bucket| CloudBucket::S3(Box::new(bucket))),
-            "gs" => GoogleBucket::open(url, variables, recorder).map(CloudBucket::Google),
-            _ => AzureContainer::open(url, variables, recorder).map(CloudBucket::Azure),
+            "gs" => GoogleBucket::open(url, variables).map(CloudBucket::Google),
+            _ => AzureContainer::open(url, variables).map(CloudBucket::Azure),
         };
         bucket.map_err(|error| storage_error(&error))
     }
+}
 
-    /// Prefers the HTTP status, which says more than the library's message.
-    fn failed(&self, error: &object_store::Error) -> GetError {
-        match self.recorder.refusal() {
-            Some((host, status)) => GetError::StorageRefuses { host, status },
-            None => storage_error(error),
+impl CloudBucket {
+    fn client(&self) -> Box<dyn ObjectStore> {
+        match self {
+            Self::S3(bucket) => Box::new(bucket.client.clone()),
+            Self::Google(bucket) => Box::new(bucket.client.clone()),
+            Self::Azure(container) => Box::new(container.client.clone()),
         }
+    }
+}
+
+/// Prefers the HTTP status, which says more than the library's message.
+fn failed(error: &object_store::Error, responses: &StorageResponses) -> GetError {
+    match responses.refusal.clone() {
+        Some((host, status)) => GetError::StorageRefuses { host, status },
+        None => storage_error(error),
     }
 }
 

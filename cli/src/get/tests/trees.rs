@@ -61,6 +61,31 @@ async fn directories_under_any_link_arrive_in_every_run() {
 }
 
 #[tokio::test]
+async fn the_directories_of_one_level_are_listed_at_the_same_time() {
+    let fixture = GetFixture::new();
+    let all_listings = std::sync::Arc::new(tokio::sync::Barrier::new(3));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let server = MockServer::serve(listener, move |request| {
+        let (path, all_listings) = (request.path.clone(), all_listings.clone());
+        async move {
+            match &*path {
+                "/" => page(&["a/", "b/", "c/"]),
+                path if path.ends_with('/') => {
+                    all_listings.wait().await;
+                    page(&["file"])
+                }
+                path => MockResponse::new(200, path.to_owned()),
+            }
+        }
+    });
+    let url = server.url();
+    let limit = std::time::Duration::from_secs(60);
+    let outcome = tokio::time::timeout(limit, fixture.get(&url, &["-r"])).await;
+    outcome.expect("the listings wait for each other").unwrap();
+    assert_eq!(fixture.read("c/file"), "/c/file");
+}
+
+#[tokio::test]
 async fn a_directory_that_cannot_be_listed_is_a_failure() {
     let listings: [fn() -> MockResponse; 3] = [
         || MockResponse::new(500, ""),
