@@ -282,7 +282,7 @@ where
                 RecoveryStep::FallBack => failures = 0,
                 RecoveryStep::Retry => {
                     (self.observer)(TransferEvent::Cut { at, error: &error });
-                    sleep(INITIAL_BACKOFF * (1 << (failures - 1))).await;
+                    back_off(failures).await;
                 }
             }
         }
@@ -379,6 +379,11 @@ where
             found: Box::new(found),
         })
     }
+}
+
+/// Waits before the retry that follows these consecutive failures.
+pub(crate) async fn back_off(failures: u32) {
+    sleep(INITIAL_BACKOFF * (1 << (failures - 1))).await;
 }
 
 /// The next bytes of a body; `None` at its end.

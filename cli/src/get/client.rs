@@ -22,7 +22,9 @@ use super::objects::{ObjectVersion, Objects};
 use super::{GetArgs, GetError, GetTarget};
 use crate::mirror_connection::{MirrorConnection, configured};
 use crate::run::say;
-use crate::transfer::{MAX_RETRIES, ResumePoint, TransferResponse, next_chunk};
+use crate::transfer::{
+    MAX_RETRIES, RecoveryStep, ResumePoint, TransferResponse, back_off, next_chunk,
+};
 
 /// Some servers generate a file before they send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -151,8 +153,25 @@ impl GetClient {
         Self { hub, ..self }
     }
 
+    /// What follows `error`, the last of these consecutive `failures`.
+    pub(super) fn next_step(
+        &self,
+        route: GetRoute,
+        target: &GetTarget,
+        error: &GetError,
+        failures: u32,
+    ) -> RecoveryStep {
+        if failures <= self.max_retries(route, target, error) {
+            RecoveryStep::Retry
+        } else if self.falls_back(route, target, error) {
+            RecoveryStep::FallBack
+        } else {
+            RecoveryStep::Fail
+        }
+    }
+
     /// How many consecutive retries without progress are allowed after `error`.
-    pub(super) fn max_retries(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> u32 {
+    fn max_retries(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> u32 {
         let last = !self.has_fallback(route, target, error);
         match error {
             // A server that has never responded is unlikely to be restarting.
@@ -171,7 +190,7 @@ impl GetClient {
     }
 
     /// Whether the origin server is next, once the retries for `error` are used up.
-    pub(super) fn falls_back(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> bool {
+    fn falls_back(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> bool {
         if error.is_unreachable() {
             self.has_responded[route as usize].store(false, Ordering::Relaxed);
         }
@@ -188,22 +207,28 @@ impl GetClient {
         route == GetRoute::Mirror && has_server && !self.only_mirror
     }
 
-    /// Requests all of `target` and gives the response to `read`: from the mirror, and if that fails from the origin
-    /// server.
+    /// Requests all of `target` and gives the response to `read`. It retries and falls back as the download of a file does.
     pub(super) async fn fetch<T>(
         &self,
         target: &GetTarget,
         read: impl AsyncFn(GetResponse) -> Result<T, GetError>,
     ) -> Result<T, GetError> {
-        let attempt = async |route| {
+        let attempt = async |route: GetRoute| {
             let response = self.open(route, target, GetConditions::default()).await?;
             read(response).await
         };
-        match attempt(GetRoute::Mirror).await {
-            Err(error) if self.falls_back(GetRoute::Mirror, target, &error) => {
-                attempt(GetRoute::Server).await
+        let (mut route, mut failures) = (GetRoute::Mirror, 0);
+        loop {
+            let error = match attempt(route).await {
+                Ok(read) => return Ok(read),
+                Err(error) => error,
+            };
+            failures += 1;
+            match self.next_step(route, target, &error, failures) {
+                RecoveryStep::Retry => back_off(failures).await,
+                RecoveryStep::FallBack => (route, failures) = (GetRoute::Server, 0),
+                RecoveryStep::Fail => return Err(error),
             }
-            outcome => outcome,
         }
     }
 

@@ -192,13 +192,7 @@ impl TransferSource for FileSource<'_> {
 
     fn recover(&mut self, error: &GetError, failures: u32) -> Recovery {
         let (client, route, target) = (self.client, self.route, self.wanted.target);
-        let step = if failures <= client.max_retries(route, target, error) {
-            RecoveryStep::Retry
-        } else if client.falls_back(route, target, error) {
-            RecoveryStep::FallBack
-        } else {
-            RecoveryStep::Fail
-        };
+        let step = client.next_step(route, target, error, failures);
         let distrusts_bytes = self.distrusts_bytes(error, step);
         if step == RecoveryStep::FallBack {
             self.progress

@@ -86,6 +86,22 @@ async fn the_directories_of_one_level_are_listed_at_the_same_time() {
 }
 
 #[tokio::test]
+async fn a_listing_that_is_rate_limited_is_retried() {
+    for status in [429, 503] {
+        let fixture = GetFixture::new();
+        let refusals = parking_lot::Mutex::new(0..2);
+        let server = MockServer::start(move |request| match &*request.path {
+            "/" => page(&["a/"]),
+            "/a/" if refusals.lock().next().is_some() => MockResponse::new(status, ""),
+            "/a/" => page(&["file"]),
+            _ => MockResponse::new(200, "x"),
+        });
+        fixture.get(&server.url(), &["-r"]).await.unwrap();
+        assert_eq!(fixture.read("a/file"), "x");
+    }
+}
+
+#[tokio::test]
 async fn a_directory_that_cannot_be_listed_is_a_failure() {
     let listings: [fn() -> MockResponse; 3] = [
         || MockResponse::new(500, ""),
