@@ -1,6 +1,6 @@
 # The image of every role: one static binary and the certificate authorities it trusts.
 #
-#   podman build --tag darner:0.7.0 .        (docker build --file Containerfile …)
+#   podman build --ulimit nofile=20000:20000 --tag darner:0.7.0 .        (docker build --file Containerfile …)
 #
 # `./package image` makes the same image for several architectures and without a container engine. It reads the last stage
 # of this file, and adds the licence notices that an image needs if you give it to others.
