@@ -290,8 +290,8 @@ def host_file(cluster):
     host_files(healthy)[0].unlink()
     wait_for("the restored hosts.toml", 15, lambda: host_files(healthy))
     (shadowed.disk / "etc/containerd/certs.d/quay.io").mkdir()
-    wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="runtime"}') == 1)
-    assert metric(healthy, 'darner_degraded{part="runtime"}') == 0
+    wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="hosts_toml"}') == 1)
+    assert metric(healthy, 'darner_degraded{part="hosts_toml"}') == 0
     rolled_out()
 
 
@@ -420,7 +420,7 @@ def event(cluster):
     shadowed = cluster.nodes[1]
     wait_for("event", 180, lambda: "quay.io" in node_events(shadowed))
     (shadowed.disk / "etc/containerd/certs.d/quay.io").rmdir()
-    wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="runtime"}') == 0)
+    wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="hosts_toml"}') == 0)
 
 
 def node_events(node):
