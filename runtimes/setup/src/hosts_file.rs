@@ -8,6 +8,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 
@@ -35,6 +36,9 @@ use crate::step::FileStep;
 mod tests;
 
 const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
+/// containerd reads a `hosts.toml` and then the CA that it names, and fails the pull if that is missing. So the CA is
+/// removed this long after the last such file.
+const CA_REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Write containerd's hosts.toml for every registry into a directory, and nothing else
 ///
@@ -365,11 +369,18 @@ impl HostsFile {
 
 /// A file that cannot be removed does no harm.
 fn remove_unused_authority(own: &HostsRoot) {
-    let mut texts = own
-        .directories()
-        .into_iter()
-        .filter_map(|it| own.host.text(it.file()));
-    if !texts.any(|it| it.contains(CA_FILE)) {
-        let _ = fs::remove_file(own.path.join(CA_FILE));
+    let path = own.path.join(CA_FILE);
+    let is_unused = || {
+        let mut texts = own
+            .directories()
+            .into_iter()
+            .filter_map(|it| own.host.text(it.file()));
+        path.exists() && !texts.any(|it| it.contains(CA_FILE))
+    };
+    if is_unused() {
+        std::thread::sleep(CA_REMOVAL_DELAY);
+        if is_unused() {
+            let _ = fs::remove_file(&path);
+        }
     }
 }

@@ -113,7 +113,18 @@ async fn a_file_with_tls_is_never_without_its_authority() {
     fs::remove_file(node.path(&copy)).unwrap();
     command.run(no_upstreams).await.unwrap();
     assert!(node.read(&copy).contains(PEM.trim()));
-    command.revert().unwrap();
+    let (hosts_file, copy) = (node.path(EVERY), node.path(&copy));
+    let started = tokio::time::Instant::now();
+    let reverting = tokio::task::spawn_blocking(move || command.revert());
+    while copy.exists() && !reverting.is_finished() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert!(!hosts_file.exists());
+    assert!(
+        started.elapsed() >= CA_REMOVAL_DELAY,
+        "a pull that has just read hosts.toml finds no CA"
+    );
+    reverting.await.unwrap().unwrap();
     assert_eq!(node.snapshot(), before);
 }
 
