@@ -157,9 +157,13 @@ def both_helms_upgrade(cluster: Cluster) -> None:
         assert "TOOK" in darner("pulls")
         wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
         assert ("permission to watch events" in kubectl("logs", "deployment/darner-manager")) == bool(denied)
+        account = f"before-rollback-{time.monotonic_ns()}"
+        darner("user", "create", account, input="a password for this scene\n")
         with Pulls("helm rollback", cluster.nodes):
             run_and_roll_out(program, "rollback", "darner", "--namespace=darner")
-        assert "admin" in darner("user", "list")
+        # Commands in the pod of version 0.6.0 need a login.
+        helm("upgrade", KEEP, "--set=image.tag=", values=[], program=program)
+        assert account in darner("user", "list")
         uninstall()
 
 
