@@ -256,6 +256,8 @@ manager:
   # Without a volume, a replaced manager loses its accounts, rules and jobs, and all processes join again.
   persistence:
     enabled: true
+    # The manager uses its node's disk instead of a volume. Choose it if the cluster has no StorageClass.
+    temporary: false
     size: 1Gi
     storageClass: ""
     annotations: {}

@@ -59,7 +59,8 @@ const COMMANDS_HEAD: &str = "\
 Generated from the binary's help; do not edit.
 
 For a command's flags, run `darner help pulls show` or `man darner-pulls-show`. Commands that call the manager need
-[a login](../how-to/access.md#log-in). With `-o json` they print [the API's response](openapi.json), or the items of a list. With `-q` they print only ids:
+[a login](../how-to/access.md#log-in), except on its own host. With `-o json` they print [the API's response](openapi.json), or the items of a list.
+`status` adds the fields `healthy`, `hits`, `savings` and `bypasses`. With `-q` they print only ids, or their verdict:
 
 ```sh
 darner job ls --state running -q | xargs -rn1 darner job cancel
