@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from closed_site import ADDRESSES, REGISTRY, Image, Process, Site, bundle, darner, digest_of, request, stop
 from rig import HTTP, OCI, PROGRAM, REPOSITORY, WORK, isolated, run, start, wait_until, write
@@ -42,8 +42,9 @@ class Registry(BaseHTTPRequestHandler):
     fault: int | None = None
 
     def do_GET(self) -> None:
-        body = b"" if self.fault else self.content.get(self.path, b"")
-        self.send_response(self.fault or (200 if body or self.path == "/v2/" else 404))
+        path = urlsplit(self.path).path
+        body = b"" if self.fault else self.content.get(path, b"")
+        self.send_response(self.fault or (200 if body or path == "/v2/" else 404))
         self.send_header("Content-Type", f"{OCI}.manifest.v1+json")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Docker-Content-Digest", digest_of(body))
