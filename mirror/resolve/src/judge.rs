@@ -26,6 +26,8 @@ pub enum RefusedSender {
     Lookup,
     /// One client, with its own headers.
     Client,
+    /// One client's login, for a name that this node knows only as public.
+    LoginForPublic,
 }
 
 /// Pure.
@@ -39,6 +41,8 @@ pub fn judge(status: u16, sender: RefusedSender, verdict: RegistryHealth) -> Jud
         (401 | 403, RefusingEveryone, _) => FailureCause::RefusesAll,
         (403, RefusingNode, _) => FailureCause::RefusesNode,
         (401, Down(Assumed | EmptyChallenge { .. }), _) => FailureCause::RefusesWhileDown,
+        // Gitea without its database refuses every login.
+        (401, Down(_), RefusedSender::LoginForPublic) => FailureCause::RefusesWhileDown,
         // A registry that is going down may refuse a token that it has just issued.
         (401, _, RefusedSender::Lookup) if is_wholly_down => FailureCause::RefusesWhileDown,
         (404 | 410 | 412 | 451, ..) | (_, _, RefusedSender::Lookup) => return Judgement::Withdraw,
@@ -73,7 +77,7 @@ pub async fn judge_refusal(
 #[cfg(test)]
 mod tests {
     use super::Judgement::{Failure, PassOn, Withdraw};
-    use super::RefusedSender::{Client, Lookup};
+    use super::RefusedSender::{Client, LoginForPublic, Lookup};
     use super::*;
 
     #[test]
@@ -110,5 +114,13 @@ mod tests {
         let verdict = RegistryHealth::Down(DownCause::ManifestsFail);
         assert_eq!(judge(401, Client, verdict), PassOn);
         assert_eq!(judge(401, Lookup, verdict), Withdraw);
+    }
+
+    #[test]
+    fn a_refused_login_gets_public_content_only_while_the_registry_is_down() {
+        let down = RegistryHealth::Down(DownCause::ManifestsFail);
+        let failure = Failure(FailureCause::RefusesWhileDown);
+        assert_eq!(judge(401, LoginForPublic, down), failure);
+        assert_eq!(judge(401, LoginForPublic, RegistryHealth::Healthy), PassOn);
     }
 }

@@ -233,7 +233,13 @@ impl ResolveCall<'_> {
         refusal: &UpstreamRefusal,
         is_held: bool,
     ) -> Result<Judgement, RegistryFailure> {
-        match judge_refusal(&self.upstream, refusal, RefusedSender::Client, is_held).await {
+        let is_of_login = self.sent.get().is_none() && self.facts.has_account();
+        let sender = if is_of_login && !self.facts.has_private_record && !self.is_listed() {
+            RefusedSender::LoginForPublic
+        } else {
+            RefusedSender::Client
+        };
+        match judge_refusal(&self.upstream, refusal, sender, is_held).await {
             Judgement::Failure(cause) => Err(RegistryFailure {
                 refusal: (!refusal.is_not_found()).then(|| refusal.clone()),
                 ..RegistryFailure::new(
