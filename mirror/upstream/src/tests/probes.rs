@@ -331,6 +331,21 @@ async fn a_late_token_fails_when_the_probe_gets_no_connection_to_the_registry() 
 }
 
 #[tokio::test]
+async fn an_empty_challenge_is_a_failure_while_other_manifests_hang() {
+    let registry = MockServer::start(|seen| match seen.header("authorization") {
+        "Bearer anonymous" if seen.path.ends_with("/latest") => late(60, manifest()),
+        "Bearer anonymous" => answer(401, &[("www-authenticate", "")], ""),
+        _ => with_tokens(seen),
+    });
+    let upstream = probing(registry.url()).upstream;
+    assert_eq!(upstream.probe().await, Down(DownCause::ManifestsSilent));
+    let (repository, other) = (repository(), "other".parse().unwrap());
+    let head = upstream.head_manifest(&repository, &other, Access::Anonymous);
+    let error = head.await.unwrap_err();
+    assert_eq!(error.kind(), UpstreamErrorKind::Unavailable, "{error}");
+}
+
+#[tokio::test]
 async fn slow_manifests_keep_their_slots() {
     let registry = MockServer::start(|_| late(7, manifest()));
     let upstream = plain(&registry);

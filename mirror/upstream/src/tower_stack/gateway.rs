@@ -4,7 +4,8 @@
 //! Most 404s are not worth a second request, so they are checked only after a probe has found that.
 //!
 //! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its database is down. That is a
-//! refusal only if a [probe](crate::health) finds the registry healthy.
+//! refusal only if a [probe](crate::health) finds the registry healthy. A failing database also lets some requests hang, and the
+//! verdict then says nothing of challenges. So while the registry is silent, look-ups are checked here too.
 
 use std::sync::Arc;
 
@@ -23,16 +24,16 @@ pub(super) async fn send(
     request: RegistryRequest,
     next: RegistryService,
 ) -> RegistryResult {
-    let is_checked = !request.is_verbatim
-        && !endpoint.is_cache
-        && (request.download.is_some() || request.kind() == UpstreamRequestKind::List);
+    let is_own = !request.is_verbatim && !endpoint.is_cache;
+    let is_unjudged = request.download.is_some() || request.kind() == UpstreamRequestKind::List;
     let (result, failures) = (next.send(request).await, &endpoint.transport.failures);
     match &result {
         Ok(response) if response.status.is_success() => failures.set_unrouted(false),
-        Ok(response) if is_checked && response.storage.is_none() => {
-            if response.status == StatusCode::NOT_FOUND && failures.is_unrouted() {
+        Ok(response) if is_own && response.storage.is_none() => {
+            if is_unjudged && response.status == StatusCode::NOT_FOUND && failures.is_unrouted() {
                 endpoint.check_route().await?;
             } else if has_empty_challenge(response.status, &response.headers)
+                && (is_unjudged || endpoint.health.last().is_silent())
                 && endpoint.probe().await != RegistryHealth::Healthy
             {
                 return Err(UpstreamFault::EmptyChallenge);
