@@ -203,6 +203,26 @@ pub(super) fn without_challenge(topology: Topology) -> History {
     drawing.into_history()
 }
 
+/// While a public registry refuses everyone, a node that is cut off asks it for an image that only another node holds.
+pub(super) fn refused_while_cut_off() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
+    // In this order, the lone node's client pulls the holder's image anonymously.
+    let [lone, holder] = [(); 2].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
+    for node in [holder, lone, lone] {
+        let image = drawing.push_to_new_repository(Some(HUB), None);
+        drawing.pull(node, image.by_tag());
+    }
+    drawing.add(AgingEvent::OutageBegins([OutageKind::RefusesEveryone; 2]));
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(lone)],
+        Disturbance::Expired,
+    ));
+    drawing.add(AgingEvent::Check(lone));
+    drawing.add(AgingEvent::Recover);
+    drawing.add(AgingEvent::Check(lone));
+    drawing.into_history()
+}
+
 /// A seed misses the pull of a moved tag, and returns before any scheduler has given it up.
 pub(super) fn beside_paused_seed() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);

@@ -108,6 +108,11 @@ fn a_listed_image_opens_if_the_registry_hangs_before_its_challenge() -> Result<(
 }
 
 #[test]
+fn a_registry_that_refuses_everyone_withdraws_nothing_at_a_node_that_is_cut_off() -> Result<()> {
+    report::run(&history::refused_while_cut_off())
+}
+
+#[test]
 fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
     report::run(&history::beside_paused_seed())
 }

@@ -164,6 +164,11 @@ impl SwarmHandle {
         (!unreachable_urls.is_empty()).then(|| format!("no scheduler can be reached: {all}"))
     }
 
+    /// Whether the node has schedulers, and can reach none of them.
+    pub fn has_lost_schedulers(&self) -> bool {
+        !self.unreachable_urls.lock().is_empty()
+    }
+
     /// This node. Its address may be a wildcard.
     pub fn me(&self) -> &Host {
         self.me.configured()

@@ -370,7 +370,10 @@ impl OtherNodes {
         // Clients ask for each blob before they push it, and a pull has got its links from the manifest.
         let asks_cluster = is_of_repository || matches!(target, ResolveTarget::Manifest(_));
         let is_announced = async {
-            if is_of_repository {
+            // Without a scheduler, the search would find no holder of any name.
+            if self.swarm.has_lost_schedulers() {
+                true
+            } else if is_of_repository {
                 !self
                     .swarm
                     .find(&repository_key(repository))
