@@ -234,7 +234,10 @@ impl TrackedPull {
         if request.target == self.first_target && !request.resolution.is_empty() {
             self.resolution = request.resolution;
         }
-        if request.is_answered {
+        // The mirror's last entry repeats the first one's failure, and does not know its cause.
+        let is_repeat = request.problem == Some((PullProblem::Unavailable, String::new()))
+            && self.problems.iter().any(|it| it.0 == request.target);
+        if request.is_answered && !is_repeat {
             self.problems
                 .retain(|(target, ..)| *target != request.target);
         }
@@ -243,7 +246,7 @@ impl TrackedPull {
             self.problems
                 .retain(|it| it.1 != PullProblem::NoCredentials || it.0 != self.first_target);
         }
-        if let Some((problem, detail)) = request.problem.clone() {
+        if let Some((problem, detail)) = request.problem.clone().filter(|_| !is_repeat) {
             // Only a later request shows that the runtime has reached a registry which the mirror cannot.
             let at = match problem {
                 PullProblem::NotMirrored => self.problems.partition_point(|it| it.1 == problem),

@@ -234,6 +234,17 @@ fn parallel_requests_share_the_time() {
 }
 
 #[test]
+fn a_failure_that_the_last_entry_repeats_keeps_its_cause() {
+    let mut node = GroupingFixture::default();
+    let mut first = node.begin(tag("v1"));
+    first.problem = Some((PullProblem::Unavailable, "no route".to_owned()));
+    node.end(&first);
+    node.refuse(tag("v1"), PullProblem::Unavailable);
+    let [EndedPull { record, .. }] = node.ended_after(600);
+    assert_eq!(record.detail, "no route");
+}
+
+#[test]
 fn the_refused_requests_of_a_pull_are_one_private_record() {
     let mut node = GroupingFixture::default();
     for target in [tag("v1"), by_digest(1), PullTarget::Blob(digest(2))] {
