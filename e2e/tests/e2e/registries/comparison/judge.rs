@@ -723,12 +723,12 @@ fn requests_of_recovery(pull: &ComparedPull<'_>) -> usize {
         .count()
 }
 
-/// A 403 may be a firewall's, so each one allows its node a ping. Harbor's empty challenge for an unknown project may be a lost
-/// database, and allows a whole probe.
+/// A 403 may be a firewall's, so each one allows its node a ping. A public registry may be refusing everyone, so there the probe
+/// also takes a token. Harbor's empty challenge for an unknown project may be a lost database, and allows a whole probe.
 fn requests_after_refusals(pull: &ComparedPull<'_>) -> usize {
     let is_known = pull.state.repositories.contains_key(pull.repository);
     let (status, requests) = if is_known {
-        (403, 1)
+        (403, 1 + usize::from(pull.public_registry))
     } else {
         (401, PROBE_REQUESTS)
     };
