@@ -1,7 +1,7 @@
 //! Clusters: groups of hosts that share schedulers, seeds and rules.
 //!
 //! Every host belongs to one cluster; `default`, which always exists, has those that match no
-//! other. Administrators create others with rules on the hosts' descriptions ([`settings`]);
+//! other. Administrators create others with rules on the hosts' descriptions;
 //! [`assignment`] matches hosts against them. [`rules`] turns the settings for the nodes of a cluster into
 //! what nodes receive, with [`passwords`] for the seeds, which read upstream. Clusters are rows in
 //! the database. A change takes effect at once at this manager and within [`POLL_INTERVAL`] at others over
