@@ -1,5 +1,7 @@
 //! What pulls cost the registry, with its token service.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
 use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
@@ -12,6 +14,8 @@ use futures_util::future::try_join_all;
 use super::{ALICE, PRIVATE, PUBLIC, QUIET, TAG, all_requests, image, pull_image, registry};
 
 const SHAPES: [NodesShape; 2] = [NodesShape::Lone, NodesShape::WithSeed(1)];
+/// After this long without a response, a node checks a 404 with a request for `/v2/`.
+const BEFORE_PROBE: Duration = Duration::from_secs(2);
 
 async fn requests_of<T>(
     registry: &SimulatedRegistry,
@@ -94,7 +98,7 @@ fn compare_checks(name: &str, checks: &[(Option<&'static str>, &str, &str)], mor
             let mirror = &nodes.mirrors()[0];
             pull_image(mirror, &registry, None, PUBLIC, &public).await?;
             pull_image(mirror, &registry, ALICE, PRIVATE, &private).await?;
-            registry.quiet(QUIET).await;
+            registry.quiet(BEFORE_PROBE).await;
             for (account, repository, tag) in checks.iter().copied() {
                 let check = async |runtime: &dyn Fn() -> Result<SimulatedRuntime>| {
                     for _ in 0..REPEATS {
@@ -107,7 +111,9 @@ fn compare_checks(name: &str, checks: &[(Option<&'static str>, &str, &str)], mor
                 let through = || SimulatedRuntime::through(mirror, &registry, account);
                 let through = requests_of(&registry, check(&through)).await?;
                 let what = format!("checking {repository}:{tag} {REPEATS} times as {account:?}");
-                check_cost(&what, &through, &direct, REPEATS * more)?;
+                let is_probe = |one: &RegistryLogEntry| one.request.is_none() && !one.is_for_token;
+                let probes = usize::from(tag != TAG && through.iter().any(is_probe));
+                check_cost(&what, &through, &direct, REPEATS * more + probes)?;
                 let has_get = through.iter().any(RegistryLogEntry::is_manifest_get);
                 ensure!(!has_get, "{what} gets a manifest:\n{}", describe(&through));
             }
@@ -127,7 +133,7 @@ fn a_check_of_a_tag_costs_one_more_request_at_most() {
 }
 
 #[test]
-fn a_refused_or_missing_tag_costs_two_more_requests_at_most() {
+fn a_refused_or_missing_tag_costs_two_more_requests_and_one_probe_at_most() {
     let checks = [
         (ALICE, PRIVATE, "missing"),
         (None, PUBLIC, "missing"),
