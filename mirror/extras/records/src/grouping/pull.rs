@@ -234,9 +234,14 @@ impl TrackedPull {
         if request.target == self.first_target && !request.resolution.is_empty() {
             self.resolution = request.resolution;
         }
-        // The mirror's last entry repeats the first one's failure, and does not know its cause.
-        let is_repeat = request.problem == Some((PullProblem::Unavailable, String::new()))
-            && self.problems.iter().any(|it| it.0 == request.target);
+        // The mirror's last entry may challenge the client, and then repeats the first one's failure without its cause.
+        let is_repeat = matches!(
+            &request.problem,
+            Some((PullProblem::NoCredentials | PullProblem::Unavailable, detail)) if detail.is_empty()
+        ) && self.problems.iter().any(|(target, problem, _)| {
+            *target == request.target
+                && matches!(problem, PullProblem::Unavailable | PullProblem::NotMirrored)
+        });
         if request.is_answered && !is_repeat {
             self.problems
                 .retain(|(target, ..)| *target != request.target);

@@ -235,13 +235,20 @@ fn parallel_requests_share_the_time() {
 
 #[test]
 fn a_failure_that_the_last_entry_repeats_keeps_its_cause() {
-    let mut node = GroupingFixture::default();
-    let mut first = node.begin(tag("v1"));
-    first.problem = Some((PullProblem::Unavailable, "no route".to_owned()));
-    node.end(&first);
-    node.refuse(tag("v1"), PullProblem::Unavailable);
-    let [EndedPull { record, .. }] = node.ended_after(600);
-    assert_eq!(record.detail, "no route");
+    for challenges in [&[][..], &[PullProblem::NoCredentials]] {
+        let mut node = GroupingFixture::default();
+        let mut first = node.begin(tag("v1"));
+        first.problem = Some((PullProblem::Unavailable, "no route".to_owned()));
+        node.end(&first);
+        for problem in challenges.iter().chain(&[PullProblem::Unavailable]) {
+            node.refuse(tag("v1"), *problem);
+        }
+        let [EndedPull { record, .. }] = node.ended_after(600);
+        assert_eq!(
+            (record.outcome, record.detail.as_str()),
+            (PullOutcome::Failed, "no route")
+        );
+    }
 }
 
 #[test]
