@@ -366,6 +366,11 @@ impl RegistryFront {
             FailureCause::Pending => FailureCause::TimedOut,
             cause => cause,
         };
+        let failure = format!("{cause}, and no node can serve this image");
+        // The mirror has not tried the registry, so the settings for an outage are no remedy.
+        if cause == FailureCause::NotContacted {
+            return call.unavailable_by(&failure, problem);
+        }
         let repository = &call.request.repository;
         let upstream = self.upstreams.get(&repository.registry);
         let status = upstream.map(|it| it.status(None));
@@ -386,7 +391,7 @@ impl RegistryFront {
         // A registry that has never answered may work, and the mirror may lack a setting.
         let needs_no_setting = is_down && status.is_some_and(|it| it.has_answered);
         call.unavailable_by(
-            &format!("{cause}, and no node can serve this image. {cover}"),
+            &format!("{failure}. {cover}"),
             problem.filter(|_| !needs_no_setting),
         )
     }

@@ -294,6 +294,10 @@ fn registries_that_are_not_configured(serves_unnamed: bool) {
             target
                 .expect(&targets, &Vec::from_iter(unavailable.chain(REFUSED)))
                 .await?;
+            // No setting for outages helps here, and one of them suspends access control.
+            let refusal = target.get(&targets[0]).await?;
+            let refusal = String::from_utf8_lossy(&refusal.body);
+            ensure!(!refusal.contains("open_in_outage"), "{refusal}");
             // Neither a header nor the request line can choose the host to connect to.
             for headers in [
                 format!("X-Forwarded-Host: {local}\r\n"),
