@@ -273,10 +273,8 @@ impl<'a> NodeClients<'a> {
                     if !model.is_outside_listed_images(node, image) {
                         attempts.push((image, own, format!("manifests/{}", content.digest)));
                     }
-                    // A registry goes on serving the layers of a deleted image, so they open with their repository.
-                    let keeps_layers =
-                        own.access == Access::Listed && model.is_withdrawn(name, image);
-                    for repository in public.into_iter().chain((!keeps_layers).then_some(own)) {
+                    let closed = (!model.may_open_layers(image)).then_some(own);
+                    for repository in public.into_iter().chain(closed) {
                         attempts.push((image, repository, blob(1)));
                         attempts.extend(has_closed_base.then(|| (image, repository, blob(0))));
                     }
@@ -308,12 +306,12 @@ impl<'a> NodeClients<'a> {
         let (content, login) = (&self.images[&image], self.login(image.repository()));
         let (method, kind, held) = match image.number % 3 {
             0 => (Method::HEAD, "manifests", content.digest),
-            1 => (Method::GET, "manifests", content.digest),
-            _ => (
+            2 if !model.may_open_layers(image) => (
                 Method::GET,
                 "blobs",
                 content.own_layers().ok()?.pop()?.digest,
             ),
+            _ => (Method::GET, "manifests", content.digest),
         };
         let refusal = async |digest: Digest| {
             let (mut client, path) = (

@@ -498,6 +498,11 @@ impl ClusterModel {
             })
     }
 
+    /// A registry goes on serving the layers of a deleted image, so they open with their listed repository.
+    pub(super) fn may_open_layers(&self, image: DrawnImage) -> bool {
+        image.repository().access == Access::Listed && self.is_withdrawn(image.by_digest(), image)
+    }
+
     /// Whether the node lists the image's repository, and no reachable node that does so holds the image.
     pub(super) fn is_outside_listed_images(&self, node: DrawnNode, image: DrawnImage) -> bool {
         let lists = |member| self.lists(member, image.repository());
