@@ -223,6 +223,31 @@ pub(super) fn refused_while_cut_off() -> History {
     drawing.into_history()
 }
 
+/// Without its database, a registry refuses an image while its only holder is cut off and the seed has lost its store.
+pub(super) fn refused_without_holder() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
+    // Of two nodes, one has a client that pulls the holder's image anonymously.
+    let [holder, first, second] = [(); 3].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
+    for node in [first, first, holder] {
+        let image = drawing.push_to_new_repository(Some(HUB), None);
+        drawing.pull(node, image.by_tag());
+    }
+    drawing.add(AgingEvent::OutageBegins([OutageKind::DatabaseFails; 2]));
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(holder)],
+        Disturbance::Expired,
+    ));
+    drawing.add(AgingEvent::ReplaceSeed {
+        number: 1,
+        keeps_store: false,
+    });
+    drawing.add(AgingEvent::Check(first));
+    drawing.add(AgingEvent::Check(second));
+    drawing.add(AgingEvent::Recover);
+    drawing.on_new_node(AgingEvent::Check);
+    drawing.into_history()
+}
+
 /// A seed misses the pull of a moved tag, and returns before any scheduler has given it up.
 pub(super) fn beside_paused_seed() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);

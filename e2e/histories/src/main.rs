@@ -113,6 +113,11 @@ fn a_registry_that_refuses_everyone_withdraws_nothing_at_a_node_that_is_cut_off(
 }
 
 #[test]
+fn a_lost_database_withdraws_nothing_whose_holder_is_cut_off() -> Result<()> {
+    report::run(&history::refused_without_holder())
+}
+
+#[test]
 fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
     report::run(&history::beside_paused_seed())
 }

@@ -4,8 +4,8 @@
 //! Most 404s are not worth a second request, so they are checked only after a probe has found that.
 //!
 //! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its database is down. That is a
-//! refusal only if a [probe](crate::health) finds the registry healthy. A failing database also lets some requests hang, and the
-//! verdict then says nothing of challenges. So while the registry is silent, look-ups are checked here too.
+//! refusal only if a [probe](crate::health) finds the registry healthy. Look-ups are checked here too: they cannot tell it from the
+//! 401 of a private repository, and their withdrawal would outrank the records of nodes that are down at the moment.
 
 use std::sync::Arc;
 
@@ -33,7 +33,6 @@ pub(super) async fn send(
             if is_unjudged && response.status == StatusCode::NOT_FOUND && failures.is_unrouted() {
                 endpoint.check_route().await?;
             } else if has_empty_challenge(response.status, &response.headers)
-                && (is_unjudged || endpoint.health.last().is_silent())
                 && endpoint.probe().await != RegistryHealth::Healthy
             {
                 return Err(UpstreamFault::EmptyChallenge);
