@@ -18,6 +18,7 @@
 //! | a 403, a refused login, or Harbor's empty challenge for an unknown project | the same, for a probe |
 //! | each 403 for a node's anonymous request | one for `/v2/` |
 //! | each empty challenge for such a request | eight for a probe |
+//! | with `public_registry`, each 403, and each 401 for a token or a password in a repository that a node holds | eight for a probe |
 //! | a node is refused a repository that was public | eight for its probe, for one pull |
 //! | an outage has ended | eight for one probe |
 //!

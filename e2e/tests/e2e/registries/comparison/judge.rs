@@ -37,6 +37,8 @@ const OUTAGE_PUBLIC_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// What the registry names with each 429.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long a node goes by a failed probe.
+const DOWN_FOR: Duration = Duration::from_secs(1);
 /// A lifetime begins when a node has the response, which is later than the registry's log says.
 pub(super) const DELIVERY: Duration = Duration::from_secs(10);
 
@@ -189,6 +191,16 @@ impl ComparedPull<'_> {
                 failure.time >= self.began
                     && (failure.is_for_token || is_same_client(failure.requester, requester))
             }
+        })
+    }
+
+    /// Whether this node may still count the registry as down, although it is back.
+    fn has_probe_just_failed(&self) -> bool {
+        self.log.iter().any(|entry| {
+            entry.sender == self.node
+                && is_ping(entry)
+                && entry.is_outage()
+                && self.is_within(DOWN_FOR, entry)
         })
     }
 
@@ -367,7 +379,8 @@ impl PullJudge {
                     || pull.may_back_off(pull.requester())
                     || pull.has_credential_failed(step)
                     // While the registry is down, a refused login counts as a failure.
-                    || pull.requester() == Requester::Invalid && is_registry_down(&compared.anonymous);
+                    || pull.requester() == Requester::Invalid
+                        && (is_registry_down(&compared.anonymous) || pull.has_probe_just_failed());
                 match (&request.wanted, verdict) {
                     (Wanted::Tag(_), verdict) if is_outage => {
                         let current = verdict.ok().map(|(digest, _)| digest);
@@ -723,21 +736,27 @@ fn requests_of_recovery(pull: &ComparedPull<'_>) -> usize {
         .count()
 }
 
-/// A 403 may be a firewall's, so each one allows its node a ping. A public registry may be refusing everyone, so there the probe
-/// also takes a token. Harbor's empty challenge for an unknown project may be a lost database, and allows a whole probe.
+/// A 403 may be a firewall's, so each one allows its node a ping. Harbor's empty challenge for an unknown project may be a lost
+/// database, and a public registry may be refusing everyone. Those allow a whole probe: at a public registry each 403, and each
+/// 401 for a token or a password if a node has got content of the repository.
 fn requests_after_refusals(pull: &ComparedPull<'_>) -> usize {
     let is_known = pull.state.repositories.contains_key(pull.repository);
-    let (status, requests) = if is_known {
-        (403, 1 + usize::from(pull.public_registry))
-    } else {
-        (401, PROBE_REQUESTS)
+    let is_held = pull.log.iter().any(|entry| {
+        is_of_node(entry) && entry.repository == pull.repository && entry.digest.is_some()
+    });
+    let allowed_after = |entry: &RegistryLogEntry| {
+        let is_anonymous = entry.requester.is_anonymous();
+        match entry.status? {
+            401 if !is_known && is_anonymous => Some(PROBE_REQUESTS),
+            401 if pull.public_registry && is_held && !entry.is_challenge() => Some(PROBE_REQUESTS),
+            403 if pull.public_registry => Some(PROBE_REQUESTS),
+            403 if is_known && is_anonymous => Some(1),
+            _ => None,
+        }
     };
-    let window = || pull.window().iter();
-    let is_refusal = |entry: &&RegistryLogEntry| {
-        is_of_node(entry) && entry.requester.is_anonymous() && entry.status == Some(status)
-    };
-    let pings = window().filter(|entry| is_ping(entry)).count();
-    requests * pings.min(window().filter(is_refusal).count())
+    let of_nodes = || pull.window().iter().filter(|entry| is_of_node(entry));
+    let pings = of_nodes().filter(|entry| is_ping(entry)).count();
+    of_nodes().filter_map(allowed_after).take(pings).sum()
 }
 
 /// The nodes that probe the registry, because it has refused them a repository that was public.
