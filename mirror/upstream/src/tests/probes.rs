@@ -346,6 +346,22 @@ async fn an_empty_challenge_is_a_failure_while_other_manifests_hang() {
 }
 
 #[tokio::test]
+async fn an_empty_challenge_is_a_refusal_while_the_probe_meets_a_rate_limit() {
+    let registry = MockServer::start(|seen| match seen.header("authorization") {
+        "Bearer anonymous" if seen.path.ends_with("/latest") => answer(429, &[], ""),
+        "Bearer anonymous" => answer(401, &[("www-authenticate", "")], ""),
+        _ => with_tokens(seen),
+    });
+    let upstream = probing(registry.url()).upstream;
+    let (repository, other) = (repository(), "other".parse().unwrap());
+    let head = upstream.head_manifest(&repository, &other, Access::Anonymous);
+    let error = head.await.unwrap_err();
+    assert_eq!(error.kind(), UpstreamErrorKind::Denied, "{error}");
+    let limited = RegistryHealth::Failing(crate::FailingCause::RateLimit);
+    assert_eq!(upstream.status(None).health, limited);
+}
+
+#[tokio::test]
 async fn slow_manifests_keep_their_slots() {
     let registry = MockServer::start(|_| late(7, manifest()));
     let upstream = plain(&registry);

@@ -3,21 +3,21 @@
 //! Traefik and others answer 404 for every path while the registry behind them is down, and a registry never does so for `/v2/`.
 //! Most 404s are not worth a second request, so they are checked only after a probe has found that.
 //!
-//! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its database is down. That is a
-//! refusal only if a [probe](crate::health) finds the registry healthy. Look-ups are checked here too: they cannot tell it from the
-//! 401 of a private repository, and their withdrawal would outrank the records of nodes that are down at the moment.
+//! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its database is down. A
+//! [probe](crate::health) tells which. Look-ups are checked here too: they cannot tell that 401 from a private repository's, and
+//! their withdrawal would outrank the records of nodes that are down at the moment.
 
 use std::sync::Arc;
 
 use http::StatusCode;
 
-use crate::RegistryHealth;
 use crate::endpoint::Endpoint;
 use crate::error::UpstreamFault;
 use crate::health::has_empty_challenge;
 use crate::metrics::UpstreamRequestKind;
 use crate::request::RegistryRequest;
 use crate::tower_stack::{RegistryResult, RegistryService};
+use crate::{DownCause, RegistryHealth};
 
 pub(super) async fn send(
     endpoint: Arc<Endpoint>,
@@ -33,7 +33,7 @@ pub(super) async fn send(
             if is_unjudged && response.status == StatusCode::NOT_FOUND && failures.is_unrouted() {
                 endpoint.check_route().await?;
             } else if has_empty_challenge(response.status, &response.headers)
-                && endpoint.probe().await != RegistryHealth::Healthy
+                && has_lost_database(endpoint.probe().await, is_unjudged)
             {
                 return Err(UpstreamFault::EmptyChallenge);
             }
@@ -43,4 +43,15 @@ pub(super) async fn send(
         _ => {}
     }
     result
+}
+
+/// A held image stands in for a failed request for a name. So there the probe must meet what a failing database causes: refusals
+/// or silence. A mere rate limit does not bring back a deleted project.
+fn has_lost_database(health: RegistryHealth, is_unjudged: bool) -> bool {
+    match health {
+        RegistryHealth::Healthy => false,
+        RegistryHealth::Down(DownCause::EmptyChallenge { .. })
+        | RegistryHealth::RefusingEveryone => true,
+        _ => health.is_silent() || is_unjudged,
+    }
 }
