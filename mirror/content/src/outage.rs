@@ -25,7 +25,7 @@ mod base_layers;
 mod give;
 mod holder;
 mod keys;
-
+mod periods;
 mod received;
 mod report;
 mod runtime_view;

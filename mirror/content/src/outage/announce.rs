@@ -21,7 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::RuntimeView;
 use super::holder::HolderRules;
-use super::keys::{self, ConfirmedPeriod};
+use super::keys;
+use super::periods::ConfirmedPeriod;
 use crate::{ContentService, PrivateContent};
 
 /// A pull then causes only a few scans, and is covered right after its end.

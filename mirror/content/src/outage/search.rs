@@ -14,7 +14,7 @@ use darner_proto::peer::{FailureCause, ResolveMode, ResolveRequest, ResolveTarge
 use darner_proto::scheduler::{MAX_FOUND, WantedNodes};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
-use futures_util::future::{join, join_all, ready};
+use futures_util::future::{join, ready};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::OnceCell;
@@ -22,7 +22,8 @@ use tokio::time::{sleep, timeout};
 
 use super::give::HolderAnswer;
 use super::holder::HolderRules;
-use super::keys::{self, ConfirmedPeriod};
+use super::keys;
+use super::periods::{self, ConfirmedPeriod};
 use crate::{ContentService, RegistryFailure};
 
 const ANNOUNCEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -102,27 +103,11 @@ impl<'a> ListedSearch<'a> {
 
     async fn latest_holders(&self, tag: &Tag) -> Vec<Host> {
         let swarm = &self.service.0.public.parts().swarm;
-        let (mut periods, mut latest) = (ConfirmedPeriod::longest(now_ms()), Vec::new());
-        while !periods.is_empty() {
-            let keys = Vec::from_iter(periods.iter().map(|it| it.key(self.repository, tag)));
-            let found = join_all(
-                keys.iter()
-                    .map(|key| swarm.find_nodes(key, WantedNodes::KnownHolders)),
-            )
-            .await;
-            let Some((period, holders)) =
-                periods.into_iter().zip(found).find(|it| !it.1.is_empty())
-            else {
-                break;
-            };
-            periods = if holders.len() < MAX_FOUND {
-                Vec::new()
-            } else {
-                period.parts()
-            };
-            latest = holders;
-        }
-        latest
+        let find = |period: ConfirmedPeriod| async move {
+            let key = period.key(self.repository, tag);
+            swarm.find_nodes(&key, WantedNodes::KnownHolders).await
+        };
+        periods::latest_holders(now_ms(), find).await
     }
 
     /// Content by digest. `None` if the registry is not down, or no node gives it out.
