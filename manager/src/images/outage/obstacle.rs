@@ -74,7 +74,7 @@ impl Obstacle {
         if found.is_private {
             preheat = format!("give the {copying} credentials for the registry, and {preheat}");
         }
-        let (preheat, pull) = (&*preheat, "pull it again on any node");
+        let preheat = &*preheat;
         let (why, remedy) = match self {
             Self::Blocked => (
                 "the cluster's rules block it",
@@ -106,7 +106,10 @@ impl Obstacle {
                 "its cluster has no scheduler that names holders",
                 "start a scheduler, or turn on gossip",
             ),
-            Self::NotHeld => ("the tag has moved to an image that no node holds", pull),
+            Self::NotHeld => (
+                "the tag has moved to an image that no node holds",
+                "pull it again on any node",
+            ),
             Self::NotListed => ("private and not listed", list),
             Self::PartlyPreloaded | Self::Preloaded => (
                 "only some nodes have it preloaded, and no registry has sent it",
@@ -120,7 +123,10 @@ impl Obstacle {
                 "only some mirrors have the settings with which it would pull",
                 "give all mirrors the same open_in_outage, assume_down and tags_only_from_seeds",
             ),
-            Self::Superseded => ("the nodes know different images under the tag", pull),
+            Self::Superseded => (
+                "the nodes know different images under the tag",
+                "pull it on two nodes while the registry works, or deploy it by digest",
+            ),
             Self::UnknownToSeeds => (
                 "no seed knows the tag, and the mirrors have tags_only_from_seeds",
                 preheat,
