@@ -510,6 +510,9 @@ def without_servers(cluster):
 def last_release(cluster: Cluster) -> None:
     """An upgrade from the last release and its rollback fail no pull. An uninstall leaves the nodes' files as they were."""
     wait_for("nodes without hosts.toml files", 90, lambda: not any(map(host_files, cluster.nodes)))
+    # The sidecars of the previous scene remove their CA a second later.
+    authorities = [node.disk / "etc/containerd/certs.d/darner-ca.crt" for node in cluster.nodes]
+    wait_for("nodes without the mirror's CA", 30, lambda: not any(map(Path.exists, authorities)))
     own = cluster.nodes[1].disk / "etc/containerd/certs.d/docker.io/hosts.toml"
     own.parent.mkdir(parents=True)
     own.write_text('server = "https://registry-1.docker.io"\n')
