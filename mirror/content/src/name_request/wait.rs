@@ -67,10 +67,10 @@ impl ResolveCall<'_> {
             (true, false) => HANGING_BY_DIGEST,
         })
         .await;
-        // Holders show no listed image while the registry is only slow.
+        // Holders show no listed image until their probes fail, and those may end later than this node's.
         let may_be_hidden =
-            || self.is_listed() && self.facts.resolves_name && !self.status().health.is_down();
-        if !self.is_held().await && !may_be_hidden() {
+            self.is_listed() && self.facts.resolves_name && !self.status().health.is_down();
+        if !self.is_held().await && !may_be_hidden {
             sleep_until(deadline.min(self.began_at + timeouts::SLOW_REGISTRY)).await;
             if let Some((request, size)) = self.unchecked_blob().await {
                 return Ok(RegistryResponse::Unchecked(request, size));
