@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::{
-    Access, FetchedManifest, ManifestHead, RequestBudget, Upstream, UpstreamError,
-    UpstreamErrorKind, UpstreamRefusal, declared_media_type,
+    Access, DownCause, FetchedManifest, ManifestHead, RegistryHealth, RequestBudget, Upstream,
+    UpstreamError, UpstreamErrorKind, UpstreamRefusal, declared_media_type,
 };
 use darner_proto::digest::Digest;
 
@@ -268,20 +268,18 @@ impl RunningCheck {
     /// nodes that are down at the moment.
     fn may_be_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
         let (repository, target) = (&self.repository, &self.target);
-        let is_routed = self
-            .upstream
-            .status(None)
+        let registry = self.upstream.status(None);
+        let is_routed = registry
             .routed_at
             .is_some_and(|at| at.elapsed() < ROUTED_FOR);
         match refusal.status {
             StatusCode::NOT_FOUND => {
+                let withdrawn_at = self.records().store.withdrawn_at(repository, Some(target));
+                // A gateway refuses all names alike, so its 404 must not show which were refused before.
+                let lacks_route = registry.health == RegistryHealth::Down(DownCause::NoRoute);
                 !is_routed
                     && matches!(target, ResolveTarget::Manifest(_))
-                    && self
-                        .records()
-                        .store
-                        .withdrawn_at(repository, Some(target))
-                        .is_none()
+                    && (withdrawn_at.is_none() || lacks_route)
             }
             status => status == StatusCode::FORBIDDEN,
         }
