@@ -91,6 +91,16 @@ fn run_seeds(draw: fn(u64) -> History, default_count: u64) -> Result<()> {
     Ok(())
 }
 
+/// In turn: a gateway's 404 for a name that was refused before, a holder whose probe ends late, and the previous image of a
+/// tag that has moved past the mirrors.
+#[test]
+#[ignore = "./test all: takes minutes"]
+fn histories_that_have_found_faults_keep_the_promise() -> Result<()> {
+    [356_440_247, 356_440_254, 356_440_311]
+        .into_iter()
+        .try_for_each(|seed| report::run(&history::draw(seed)))
+}
+
 #[test]
 fn a_private_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> {
     report::run(&history::crowded(event::Access::Listed))

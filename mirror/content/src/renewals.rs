@@ -105,7 +105,7 @@ impl ContentService {
                     self.keep_proofs(repository, &target);
                 }
                 // The image may be gone with its tag, or still run by digest.
-                RenewalOutcome::Refused
+                RenewalOutcome::Refused | RenewalOutcome::Disputed
                     if matches!(name.reference, Reference::Tag(_))
                         && resolver.withdrawn_at(repository, None).is_none() =>
                 {
@@ -115,8 +115,13 @@ impl ContentService {
                     };
                     resolver.renew(&by_digest).boxed().await;
                 }
-                RenewalOutcome::Refused => {}
-                RenewalOutcome::Unanswered => *failed += 1,
+                _ => {}
+            }
+            if matches!(
+                outcome,
+                RenewalOutcome::Disputed | RenewalOutcome::Unanswered
+            ) {
+                *failed += 1;
             }
             sleep(PAUSE).await;
         }

@@ -87,7 +87,7 @@ impl RenewalSchedule {
                     owners,
                 }
             }
-            RenewalOutcome::Unanswered => history.failed_ms = now_ms,
+            RenewalOutcome::Disputed | RenewalOutcome::Unanswered => history.failed_ms = now_ms,
         }
     }
 }

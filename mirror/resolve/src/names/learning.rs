@@ -48,7 +48,7 @@ impl From<RenewalOutcome> for LearnImageOutcome {
         match outcome {
             RenewalOutcome::Exists(_) => Self::Public,
             RenewalOutcome::Refused => Self::NotPublic,
-            RenewalOutcome::Unanswered => Self::Unanswered,
+            RenewalOutcome::Disputed | RenewalOutcome::Unanswered => Self::Unanswered,
         }
     }
 }

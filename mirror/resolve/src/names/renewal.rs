@@ -53,6 +53,8 @@ pub enum RenewalOutcome {
     /// The registry had the name at this time, in Unix milliseconds.
     Exists(u64),
     Refused,
+    /// An owner has another image for the tag, and the owners vouch for neither.
+    Disputed,
     Unanswered,
 }
 
@@ -200,7 +202,12 @@ impl Resolver {
                 }
             }
             let names = [target.by_digest(name.digest), target];
-            let mut outcome = RenewalOutcome::Unanswered;
+            let mut records = claims.iter().filter_map(|it| it.1.record());
+            let mut outcome = if records.any(|it| it.digest != name.digest) {
+                RenewalOutcome::Disputed
+            } else {
+                RenewalOutcome::Unanswered
+            };
             for name in &names {
                 nodes.learn_withdrawal(repository, name).await;
                 if nodes
