@@ -13,7 +13,7 @@
 //!    earlier image.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
 //! 6. One node can withhold a tag: one that lies, or one that is cut off and takes a listed tag for moved. A liar can also withhold a
-//!    digest, once no seed has been able to ask the registry.
+//!    digest, once no seed has been able to ask the registry. While no member has a route, the runtime then pulls past its mirror.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.
@@ -374,6 +374,10 @@ impl ClusterModel {
         };
         // The mirror may have got the registry's response even if the runtime has not.
         let has_resolved = outcome.resolved == Some(image);
+        // Limit 6.
+        let may_be_unseen = self.lied_about == Some(image.repository().registry)
+            && !self.members().any(|it| self.has_route(it));
+        let has_resolved = has_resolved && !may_be_unseen;
         self.record_image(pull.name, image, has_resolved.then_some(node));
         if self.lists(node, image.repository()) {
             self.listed.insert(image);
