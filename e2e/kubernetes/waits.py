@@ -142,7 +142,7 @@ def both_helms_upgrade(cluster: Cluster) -> None:
     """Helm 3 and 4 upgrade version 0.6.0 while nodes pull, and keep its values. A rollback keeps the database."""
     uninstall()
     old = released_chart(VERSION_0_6)
-    values = ["--set=seed.replicas=1,seed.persistence.size=2Gi,mirror.capacity=3GiB", *VALUES[1:]]
+    values = ["--set=seed.replicas=1,mirror.capacity=3GiB", *VALUES[1:]]
     for program in (HELM_3, HELM_4):
         helm("install", "--create-namespace", f"--set=image.tag={OLD_TAG}", *values, chart=old, program=program)
         # A manager that lacks the permission for events works as before.
