@@ -183,6 +183,7 @@ pub(super) fn crowded(access: Access) -> History {
     drawing.pull(nodes[0], new.by_tag());
     // No node can confirm a private tag without credentials, and one node's word does not outweigh the others.
     if access != Access::Public {
+        // The two nodes then announce different periods, and the search must find both.
         drawing.pass(MINUTE * 2);
         drawing.pull(nodes[1], new.by_tag());
     }

@@ -91,8 +91,9 @@ fn run_seeds(draw: fn(u64) -> History, default_count: u64) -> Result<()> {
     Ok(())
 }
 
-/// In turn: a gateway's 404 for a name that was refused before, a holder whose probe ends late, and the previous image of a
-/// tag that has moved past the mirrors.
+/// With the first seed, a gateway responds with 404 to a name that the registry has refused before. With the second, a node that
+/// holds a listed image is slow to probe the registry. With the third, a runtime pulls a moved tag directly, and a client
+/// later requests the previous image by digest.
 #[test]
 #[ignore = "./test all: takes minutes"]
 fn histories_that_have_found_faults_keep_the_promise() -> Result<()> {

@@ -13,7 +13,8 @@
 //!    earlier image.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
 //! 6. One node can withhold a tag: one that lies, or one that is cut off and takes a listed tag for moved. A liar can also withhold a
-//!    digest, once no seed has been able to ask the registry. While no member has a route, the runtime then pulls past its mirror.
+//!    digest, once no seed has been able to ask the registry. If no member has a route, the runtime pulls a withheld tag directly,
+//!    and the cluster may miss that the tag has moved.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.

@@ -2,7 +2,7 @@
 //!
 //! A scheduler names only a few holders of a key, and those may all have missed that a tag has moved. So a holder also announces
 //! the period in which the registry confirmed its tag, at eight levels of precision. A search descends to the latest period,
-//! until the scheduler can name all of its holders.
+//! until the scheduler can name all of its holders. If that is only one node, the search goes on with the previous period.
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Repository, Tag};
@@ -69,7 +69,7 @@ pub(super) async fn latest_holders<H, F: Future<Output = Vec<H>>>(
     now_ms: u64,
     find: impl Fn(ConfirmedPeriod) -> F,
 ) -> Vec<H> {
-    // Holders with the periods to search before they are taken, the latest last.
+    // A stack with the latest period on top. Each entry has a period's holders, and its shorter periods if it is crowded.
     let mut pending = vec![(Vec::new(), ConfirmedPeriod::longest(now_ms))];
     let mut latest = Vec::new();
     while latest.len() < VOUCHERS
@@ -79,7 +79,7 @@ pub(super) async fn latest_holders<H, F: Future<Output = Vec<H>>>(
             latest.extend(holders);
             continue;
         }
-        // The holders may be gone from all shorter periods. Taking them then ends the search.
+        // The shorter periods may turn out to be empty. The search then ends with this period's holders.
         pending.push((holders, Vec::new()));
         let found = join_all(periods.iter().map(|it| find(*it))).await;
         for (period, holders) in periods.into_iter().zip(found).rev() {

@@ -53,7 +53,7 @@ pub enum RenewalOutcome {
     /// The registry had the name at this time, in Unix milliseconds.
     Exists(u64),
     Refused,
-    /// An owner has another image for the tag, and the owners vouch for neither.
+    /// The owners have not confirmed the tag, and one of them has a record of another image.
     Disputed,
     Unanswered,
 }
