@@ -200,7 +200,9 @@ def unseen_bypass(cluster: Cluster) -> None:
     helm("install", "--create-namespace", "--set=withoutServers.enabled=true,mirror.containerd.configure=false")
     node = cluster.nodes[0]
     assert "Phase:          Failed" in helm_test()
-    assert f"{node.name}: error: the container runtime has not asked the mirror" in kubectl("logs", "darner-test")
+    # Every node fails, and the test ends with the first that does.
+    log = kubectl("logs", "darner-test")
+    assert any(f"{it.name}: error: the container runtime has not asked the mirror" in log for it in cluster.nodes), log
     assert "darner-test" not in kubectl("get", "daemonsets")
     kubectl("delete", "pod", "darner-test")
     assert runtime_warning(node) == ""
