@@ -203,6 +203,12 @@ impl ClusterModel {
                 && (pull.login == Login::Member || !failure.checks_access())
     }
 
+    /// Whether a liar can withhold the name (limit 6).
+    pub(super) fn is_contested(&self, name: DrawnName) -> bool {
+        self.lied_about == Some(name.repository().registry)
+            && (matches!(name, DrawnName::Tag(_)) || self.has_lie_met_no_seed)
+    }
+
     /// Whether the pull must succeed in spite of the failure.
     fn is_owed(&self, pull: DrawnPull, failure: OutageKind) -> bool {
         let Some((last, earlier)) = self.pulled.get(&pull.name).and_then(|it| it.split_last())
@@ -230,9 +236,6 @@ impl ClusterModel {
             telling.any(is_trusted) || self.reachable_copies(pulled, pull) >= 2
         };
         let is_vouched = vouches(last) || !is_public && !earlier.iter().any(vouches);
-        // Limit 6.
-        let is_contested =
-            self.lied_about == Some(repository.registry) && (is_tag || self.has_lie_met_no_seed);
         // Limit 7.
         let has_expired = self
             .failing_since
@@ -244,7 +247,7 @@ impl ClusterModel {
             };
         is_held
             && (is_vouched || !is_tag)
-            && !is_contested
+            && !self.is_contested(pull.name)
             && !self.doubted.contains(&pull.name)
             && !has_expired
             && !self.responds(repository)

@@ -365,7 +365,8 @@ impl HistoryReplay {
                 continue;
             }
             promise.allowed.retain(|it| *it == image);
-            promise.must_succeed = true;
+            // The forecast cannot foresee that a liar will withhold a digest.
+            promise.must_succeed = name == image.by_tag() || !model.is_contested(name);
             promised.push((pull, promise));
         }
         let clients = NodeClients::new(&self.nodes, node, model, &self.registries, &self.images);
