@@ -325,14 +325,14 @@ impl<'a> NodeClients<'a> {
             answer.headers.remove(http::header::DATE);
             Ok::<_, String>(answer.describe().replace(&digest.hex(), ""))
         };
-        // After a pull has failed, the node repeats that refusal for every digest but the failed one. A third digest fails
-        // first here, so that the node treats the compared two alike.
+        // After a pull has failed or met a challenge, the node repeats that refusal for every digest but the failed one. A third
+        // digest fails first here, so that the node treats the compared two alike.
+        drop(refusal(Digest::sha256(b"other")).await);
         let (held, unknown) = (refusal(held), refusal(Digest::sha256(b"unknown")));
         let (held, unknown) = if model.failing_since.is_some() {
-            drop(refusal(Digest::sha256(b"other")).await);
             tokio::join!(held, unknown)
         } else {
-            // A challenge counts as such a failure, so side by side the two would differ by their order.
+            // Side by side, the two challenges would differ by their order.
             (held.await, unknown.await)
         };
         let text = format!(
