@@ -392,8 +392,12 @@ impl PullJudge {
                         let was_shown = pull
                             .given(step, OUTAGE_GRANT_LIFETIME)
                             .any(|entry| entry.digest == Some(*digest) && !entry.is_public);
+                        // A refused login has no view of its own that the anonymous one could replace.
+                        let is_refused =
+                            pull.requester() == Requester::Invalid && pull.has_probe_just_failed();
                         if current != Some(*digest)
                             && reply.answer == compared.anonymous.answer
+                            && !is_refused
                             && !was_shown
                             && !pull.public_registry
                             && !pull.may_back_off(Requester::AnonymousToken)
