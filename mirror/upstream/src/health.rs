@@ -9,10 +9,12 @@
 //! | [`verdict`] | says what the responses mean, and what each verdict allows |
 //! | [`traffic`] | decides whether this node's other requests contradict a failure |
 //! | [`state`] | decides when a verdict stands, and when another probe is needed |
+//! | [`recovery`] | ends the report of failed reads when the registry is back |
 //! | [`answered`] | remembers which registries have ever answered this node |
 
 mod answered;
 mod probe;
+mod recovery;
 mod state;
 mod traffic;
 mod verdict;
@@ -29,7 +31,7 @@ use darner_proto::timeouts::SLOW_REGISTRY;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::endpoint::Endpoint;
@@ -112,6 +114,8 @@ pub(crate) struct HealthOwner {
     context: Arc<HealthContext>,
     state: Mutex<HealthState>,
     probe_advanced: Notify,
+    /// The task that watches for the registry's [`recovery`] holds the only permit.
+    recovery: Arc<Semaphore>,
 }
 
 impl HealthOwner {
@@ -121,6 +125,7 @@ impl HealthOwner {
             context: context.clone(),
             state: Mutex::default(),
             probe_advanced: Notify::new(),
+            recovery: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -174,7 +179,11 @@ impl Endpoint {
 
     /// Concurrent callers share one probe.
     pub(crate) async fn probe(self: &Arc<Self>) -> RegistryHealth {
-        let arrived_at = Instant::now();
+        self.probe_since(Instant::now()).await
+    }
+
+    /// The verdict of a probe that has begun after `arrived_at`.
+    async fn probe_since(self: &Arc<Self>, arrived_at: Instant) -> RegistryHealth {
         loop {
             let advanced = self.health.probe_advanced.notified();
             match self.step(arrived_at) {
@@ -232,6 +241,7 @@ impl Endpoint {
                         transport
                             .counts
                             .unanswered(transport.registry(), SLOW_REGISTRY);
+                        self.watch_recovery();
                     }
                     return RegistryHealth::Down(cause);
                 }

@@ -380,7 +380,9 @@ impl Upstream {
 impl RegistryClient {
     fn to_error(&self, fault: UpstreamFault) -> UpstreamError {
         let counts = &self.registry.transport.counts;
-        counts.failed_read(&self.name, fault)
+        let error = counts.failed_read(&self.name, fault);
+        self.registry.watch_recovery();
+        error
     }
 }
 

@@ -412,6 +412,18 @@ impl PerRegistryMetrics {
         });
     }
 
+    pub(super) fn failed_reads(&self) -> FailedReads {
+        let reports = self.metrics.reports.lock();
+        let failed = reports.get(self.name()).map(|it| it.failed.at(now_ms()));
+        failed.unwrap_or_default()
+    }
+
+    /// A probe has found the registry healthy again. The downloads have failed for the same cause as the other reads.
+    pub(super) fn recovered(&self) {
+        self.succeeded();
+        self.downloaded();
+    }
+
     pub(super) fn downloaded(&self) {
         self.report(|report| report.failed_downloads.0 = FailedReads::default());
     }
