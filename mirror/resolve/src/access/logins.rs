@@ -4,6 +4,9 @@
 //! permission counts as soon as it would without a mirror. A login is kept only for [renewal](super::renewal).
 //!
 //! The registry's token is kept for its life, by login and repository, or until the registry answers 401.
+//!
+//! Registries lock an account after a few failed logins, and one pull shows the mirror its login up to four times: at two entries, for
+//! the manifest and as a blob. So a refusal is remembered for the rest of that pull.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +17,7 @@ use darner_proto::name::Repository;
 use darner_proto::timeouts;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
-use http::HeaderValue;
+use http::{HeaderValue, StatusCode};
 
 use tokio::time::{Instant, timeout_at};
 
@@ -26,6 +29,8 @@ const MAX_SESSION_BYTES: u64 = 16 << 20;
 const MAX_REPOSITORIES: u64 = 10_000;
 /// containerd fetches a second token this soon after the one with which it has resolved the name. One sign-in serves both.
 const SECOND_TOKEN_WITHIN: Duration = Duration::from_secs(2);
+const REFUSAL_TTL: Duration = Duration::from_secs(3);
+const MAX_REFUSALS: u64 = 10_000;
 
 type SessionKey = (Repository, GrantKey);
 /// `None` if the client would send the registry no credential.
@@ -45,6 +50,7 @@ pub struct ClientLogin {
 pub struct ClientLogins {
     sessions: Arc<LazyCache<SessionKey, LoginSession>>,
     with_accounts: Arc<LazyCache<Repository, ()>>,
+    refusals: Arc<LazyCache<SessionKey, StatusCode>>,
     sign_ins: Flights<SessionKey, LoginOutcome>,
 }
 
@@ -108,6 +114,7 @@ impl ClientLogins {
                 OUTAGE_GRANT_LIFETIME,
             )),
             with_accounts: Arc::new(LazyCache::expiring(MAX_REPOSITORIES, OUTAGE_GRANT_LIFETIME)),
+            refusals: Arc::new(LazyCache::expiring(MAX_REFUSALS, REFUSAL_TTL)),
             sign_ins: Flights::new(shutdown),
         }
     }
@@ -125,6 +132,9 @@ impl ClientLogins {
             && session.serves(now, login.given_at, resolves_name)
         {
             return Ok(session.header);
+        }
+        if let Some(status) = self.refusals.get(&key).await {
+            return Err(LoginFailure::Refused(status));
         }
         let running = self
             .sign_ins
@@ -154,10 +164,14 @@ impl ClientLogins {
         account: Option<RegistryAccount>,
     ) -> impl Future<Output = LoginOutcome> + Send + 'static {
         let (sessions, with_accounts) = (self.sessions.clone(), self.with_accounts.clone());
+        let refusals = self.refusals.clone();
         async move {
             let signed_in = upstream.sign_in(Some(&key.0.name), account.as_ref()).await;
-            if let Err(LoginFailure::Refused(_)) = signed_in {
+            if let Err(LoginFailure::Refused(status)) = signed_in {
                 sessions.invalidate(&key).await;
+                if account.is_some() {
+                    refusals.insert(key.clone(), status).await;
+                }
             }
             let (header, life) = signed_in?.map(|it| (it.header, it.life)).unzip();
             if account.is_some() {
