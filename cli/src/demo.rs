@@ -12,6 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use darner_mirror_content::OUTAGE_AFTER;
 use darner_service::secret::Secret;
 use darner_service::settings::LogSettings;
 use darner_service::telemetry;
@@ -278,6 +279,10 @@ impl DemoContext<'_> {
         await_start(self.cluster.add_mirrors(base, 1)).await?;
         let node = self.cluster.mirrors().last();
         let node = node.context("no mirror has been started")?;
+        say(format_args!(
+            "Its mirror retries the registry for {} s first, so that a brief failure never gives an old image.",
+            OUTAGE_AFTER.as_secs()
+        ));
         self.pull(node, &ProgressBar::hidden()).await
     }
 

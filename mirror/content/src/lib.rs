@@ -16,14 +16,15 @@
 //! | [`unrequested`] | keep the blobs that a runtime never requests |
 //! | [`renewals`] | keep the names of held images ready for an outage |
 //! | [`outage`] | open listed private images while their registry is down |
-//! | [`held_answers`] | tell operators while held content stands in for a failing registry |
+//! | [`held_answers`] | follow the registries for which held content stands in, and tell operators |
+//! | [`failure_count`] | tell an outage from a brief failure |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | [`holders`] | list the nodes that hold a blob |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
 
 mod blocks;
 pub mod chunks;
-
+mod failure_count;
 pub mod held_answers;
 pub mod held_manifest;
 mod holders;
@@ -77,10 +78,11 @@ use tokio::sync::Semaphore;
 
 pub use darner_mirror_resolve::blocked::ContentBlocked;
 
+pub use failure_count::OUTAGE_AFTER;
 pub use image_source::ImageSource;
 use name_request::DecisionMetrics;
 use name_request::failed_names::FailedNames;
-pub use name_request::{Caller, CallerKind, RegistryFailure, ResolveError};
+pub use name_request::{Caller, CallerKind, HeldTags, RegistryFailure, ResolveError};
 pub use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub use private::PrivateContent;

@@ -1,7 +1,7 @@
 //! Turns a name into a [`Descriptor`].
 //!
-//! A pull gets what a direct pull would get. If the registry's failure would fail that pull, it gets the image that the cluster
-//! last pulled under that name. Blocks and imports come first, and then a request takes these steps:
+//! While the registry works, a pull gets what a direct pull would get. Once it has stayed down, containerd gets the newest image that
+//! the cluster has pulled under that name. A request takes these steps:
 //!
 //! | step | module | its job |
 //! |---|---|---|
@@ -9,7 +9,27 @@
 //! | | [`wait`] | limits the time for that |
 //! | 2 | [`response`] | passes the response on, or finds that it is a failure |
 //! | 3 | [`held`] | after a failure, finds what the cluster holds |
-//! | 4 | [`describe`] | makes the descriptor |
+//! | 4 | [`rounds`] | repeats these steps until a [`held_tag`] may be served |
+//! | 5 | [`describe`] | makes the descriptor |
+//!
+//! This is everything that can replace the registry's answer for a tag, in the order in which a request meets it:
+//!
+//! | situation | the client gets | decided in |
+//! |---|---|---|
+//! | the runtime may have a login that it shows no mirror | a refusal, and resolves the tag itself | the front end's `entries` |
+//! | the first entry has just failed the same request | the same refusal | the front end's `entries` |
+//! | the repository is blocked | a refusal | [`ContentService::refuse_blocked`] |
+//! | the tag is imported | the imported image | [`ContentService::resolve_name`] |
+//! | the repository is in `open_repositories` | the answer to the operator's account | [`ResolveCall::answer_with_best_account`] |
+//! | `tag_ttl` is set | an answer up to that age | [`view`] |
+//! | the registry has deleted the tag, and `keep_removed` is set | its last image | [`response`] |
+//! | the registry fails | the held image, a wait or a refusal | [`held`], [`held_tag`] |
+//! | the image's digest is blocked | a refusal | [`describe`] |
+//! | no proof shows that this registry has sent the held image | a refusal | [`ContentService::demand_proof`] |
+//! | the tag is blocked | a refusal | [`ContentService::resolve_upstream`] |
+//! | the registry fails for a signature that no node holds | "not found" | [`ContentService::resolve_upstream`] |
+//! | the client gets a refusal, and has not shown its login yet | a challenge | the front end's `challenge` |
+//! | the mirror may not ask the registry | a refusal that hides no other error | the front end's `step_aside` |
 //!
 //! For private content upstream is asked first, whether the content is held or not, so that a refusal tells nothing
 //! about the store.
@@ -19,8 +39,10 @@ mod caller;
 mod describe;
 pub(crate) mod failed_names;
 mod held;
+mod held_tag;
 mod request;
 mod response;
+mod rounds;
 mod view;
 pub(crate) mod wait;
 
@@ -34,10 +56,13 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::blocks::refuse_resolved;
+use crate::held_answers::HeldUse;
 use crate::{ContentService, Descriptor, ResolutionReason};
 use call::ResolveCall;
 pub use caller::{Caller, CallerKind, RegistryFailure, ResolveError};
 pub(crate) use describe::DecisionMetrics;
+pub use held_tag::HeldTags;
+use held_tag::is_signature_tag;
 
 /// The reason is only for logs and records.
 type Explained = (Result<Descriptor, ResolveError>, ResolutionReason);
@@ -132,7 +157,12 @@ impl ContentService {
         let (mut resolved, mut why) = call.answer_with_best_account().await;
         if let Ok(content) = resolved {
             if content.failure.is_some() {
-                self.record_held_answer(repository);
+                let used = if call.needs_outage() {
+                    HeldUse::TagServed
+                } else {
+                    HeldUse::Other
+                };
+                self.record_held_use(repository, used);
             } else if call.is_tag() {
                 self.record_current_answer(repository).await;
             }
@@ -265,15 +295,4 @@ impl ContentService {
             ResolveTarget::Manifest(Reference::Tag(_)) => Ok(()),
         }
     }
-}
-
-/// Whether Sigstore's clients keep a signature or an attestation under it.
-fn is_signature_tag(tag: &Tag) -> bool {
-    let parts = tag
-        .as_str()
-        .strip_prefix("sha256-")
-        .and_then(|it| it.split_once('.'));
-    parts.is_some_and(|(hex, kind)| {
-        Digest::from_hex("sha256", hex).is_ok() && matches!(kind, "sig" | "att" | "sbom")
-    })
 }

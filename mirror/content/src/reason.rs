@@ -87,7 +87,7 @@ reasons! {
     Self::WithdrawnBeforeOutage => "withdrawn_before_outage", "The registry fails, and had withdrawn the name before.";
     Self::HoldersDisagree => "holders_disagree_in_outage", "The registry fails, and the tag may have moved: a node has a newer record of another image.";
     Self::OnlyOneHolder => "one_holder_in_outage", "The registry fails, and only one other mirror knows the tag. That is enough if `open_in_outage` lists the repository.";
-    Self::SentToRegistry => "sent_to_registry", "The registry has failed the mirror, so the runtime was sent to try it before it gets a held tag.";
+    Self::SentToRegistry => "sent_to_registry", "The registry has failed the mirror, and the client may not get a held tag at this address.";
     Self::Undescribed => "granted_but_undescribed", "The registry has accepted the client, but did not report the content's digest and size.";
     Self::ManifestFailed => "manifest_of_pull_failed", "The manifest of the same pull has just failed.";
     Self::Unproved => "not_sent_by_this_registry", "The node holds the content, but has no proof that this registry serves it.";

@@ -44,16 +44,22 @@ impl RegistryCall<'_> {
     }
 
     pub(crate) fn agent(&self) -> &str {
-        self.headers
-            .get(header::USER_AGENT)
-            .and_then(|agent| agent.to_str().ok())
-            .unwrap_or_default()
+        agent_of(self.headers)
+    }
+
+    /// Docker only names containerd later in its `User-Agent`.
+    pub(crate) fn is_containerd(&self) -> bool {
+        self.agent().starts_with("containerd/")
     }
 
     /// The refusal on which all clients fall back to the registry.
     pub(crate) fn unavailable(&self, message: &str) -> RegistryRefusal {
         self.record_problem(PullProblem::Unavailable, message);
         let refusal = match &self.request.object {
+            // If the registry fails too, containerd reports this refusal, and would call the layer "not found".
+            RequestedObject::Blob(_) if self.agent().contains("containerd") => {
+                RegistryRefusal::unavailable(OciErrorCode::BlobUnknown, message)
+            }
             RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
             RequestedObject::Manifest(_) => {
                 RegistryRefusal::unavailable(OciErrorCode::ManifestUnknown, message)
@@ -106,4 +112,9 @@ impl RegistryCall<'_> {
             ),
         }
     }
+}
+
+pub(crate) fn agent_of(headers: &HeaderMap) -> &str {
+    let agent = headers.get(header::USER_AGENT);
+    agent.and_then(|it| it.to_str().ok()).unwrap_or_default()
 }

@@ -24,18 +24,19 @@ use darner_mirror_content::ResolveError;
 use darner_mirror_frontend::respond::Reply;
 use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::id::parse_address;
-use darner_proto::name::RegistryName;
+use darner_proto::name::{RegistryName, Repository};
 use darner_proto::peer::{FailureCause, RegistryOutage};
 use darner_proto::timeouts;
 use darner_service::identity::PeerCaller;
 use tokio::time::{Instant, timeout_at};
 
 use crate::RegistryFront;
-use crate::call::RegistryCall;
+use crate::call::{RegistryCall, agent_of};
 use crate::logins::{SentLogin, TOKEN_PATH};
 use crate::refusal::RegistryRefusal;
 
 const SERVICE: &str = "darner";
+const NO_ACCESS: &str = "insufficient_scope";
 /// A reverse proxy sends one of these, or speaks HTTP/1.0 as nginx does.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
@@ -102,10 +103,7 @@ impl RegistryFront {
             return;
         }
         let error = error_for(call.sent, &of_registry.challenges);
-        let error = error.map_or(String::new(), |error| format!(r#",error="{error}""#));
-        let path = format!("{TOKEN_PATH}/{}", repository.registry.to_path());
-        let more = format!(r#",scope="repository:{}:pull"{error}"#, repository.name);
-        if let Some(own) = own_challenge(parts, &path, &more) {
+        if let Some(own) = for_repository(parts, repository, error) {
             headers.insert(header::WWW_AUTHENTICATE, own);
         }
     }
@@ -184,7 +182,6 @@ impl RegistryFront {
 
 /// The challenge's `error`, which containerd prints. With one it fetches one new token, and without it sends the same five more times.
 fn error_for(sent: &SentLogin, of_registry: &[HeaderValue]) -> Option<&'static str> {
-    const NO_ACCESS: &str = "insufficient_scope";
     let lacks_access = |one: &HeaderValue| one.to_str().is_ok_and(|text| text.contains(NO_ACCESS));
     Some(match sent {
         SentLogin::Nothing | SentLogin::ForRegistry => return None,
@@ -198,6 +195,27 @@ fn error_for(sent: &SentLogin, of_registry: &[HeaderValue]) -> Option<&'static s
         }
         SentLogin::ForMirror(_) | SentLogin::Invalid => "invalid_token",
     })
+}
+
+/// A challenge that a client follows once, and then reports as a failed login with `text`. BuildKit stops only at [`NO_ACCESS`].
+pub(crate) fn final_challenge(
+    parts: &Parts,
+    repository: &Repository,
+    text: &str,
+) -> Option<HeaderValue> {
+    let text = text.replace(['"', '\\'], "'");
+    for_repository(parts, repository, Some(&format!("{NO_ACCESS}: {text}")))
+}
+
+fn for_repository(
+    parts: &Parts,
+    repository: &Repository,
+    error: Option<&str>,
+) -> Option<HeaderValue> {
+    let error = error.map_or(String::new(), |error| format!(r#",error="{error}""#));
+    let path = format!("{TOKEN_PATH}/{}", repository.registry.to_path());
+    let more = format!(r#",scope="repository:{}:pull"{error}"#, repository.name);
+    own_challenge(parts, &path, &more)
 }
 
 /// The response to a ping that makes a client send what it has stored for the mirror's address.
@@ -228,8 +246,7 @@ fn own_challenge(parts: &Parts, path: &str, more: &str) -> Option<HeaderValue> {
         .or_else(|_| parse_address(format!("{host}:1")))
         .ok()?;
     // With containerd's image store, Docker fetches tokens without the CA of `hosts.toml`. It sends a mirror no credentials.
-    let agent = parts.headers.get(header::USER_AGENT);
-    let agent = agent.and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let agent = agent_of(&parts.headers);
     let scheme = if agent.starts_with("docker/") && agent.contains(" containerd-client/") {
         "http"
     } else {

@@ -1,22 +1,19 @@
-//! A runtime's settings list the mirror twice, so that the runtime tries the registry itself before it gets a held tag.
+//! The mirror's entries in a runtime's settings. containerd has the first entry, then the registry, and then the last entry.
 //!
-//! The mirror may lack a route, a proxy or a login that the runtime has. So where the first entry would serve a held tag, it sends
-//! the runtime to the registry. If that fails too, the runtime comes to the last entry, which reuses the first one's failure. A
-//! runtime also comes there after a 401 or 404, so otherwise the last entry asks the registry like the first.
+//! The mirror may lack a route, a proxy or a login that the runtime has. So the first entry refuses where it would serve a held tag, and
+//! the runtime tries the registry itself. Only if that fails too does it come to the last entry. Docker, Podman and CRI-O have no last
+//! entry by default, since the mirror cannot see their images and might replace a newer one.
 //!
-//! A runtime does not come back from every failure. containerd before 2.3 waits for ever at a registry that hangs, and every version
-//! takes a maintenance page with status 200 for the manifest. In those cases the first entry serves the held tag.
-//!
-//! Newer containerd follows no redirect to a private address, so it comes to the last entry without having tried the registry. If only
-//! the mirror's DNS, proxy or CAs may have failed, both entries therefore refuse, and containerd falls back to the registry.
+//! containerd does not come back from every failure. It may wait for ever at a registry that hangs, and it takes a maintenance page with
+//! status 200 for the manifest. So in those cases the first entry [may serve](HeldTags::IfStranded) it the held tag.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderValue, Response, StatusCode, header};
-use darner_mirror_content::{Descriptor, RegistryFailure, ResolutionReason};
-use darner_mirror_frontend::respond::{Reply, insert};
+use axum::http::{HeaderValue, header};
+use darner_mirror_content::HeldTags;
+use darner_mirror_frontend::respond::Reply;
+use darner_mirror_limits::cache::LazyCache;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -29,20 +26,18 @@ use crate::RegistryFront;
 use crate::call::RegistryCall;
 use crate::logins::SentLogin;
 use crate::moved_tags::{MAX_TRIES, OWN_TRY, OwnTry};
-use crate::redirect::{default_address, screens_redirects};
-use crate::refusal::{OciErrorCode, RegistryRefusal};
+use crate::refusal::RegistryRefusal;
 use crate::request::RequestedObject;
-use crate::serve::place_of_outage_files;
 
 /// A runtime repeats a request, or goes on to the next entry, within this time.
 const NEXT_REQUEST: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MirrorEntry {
-    /// A first entry that redirects to containerd's default address for the registry.
-    Redirecting,
-    /// A first entry that responds with 503. The registry's own hosts follow it in the runtime's settings.
+    /// The registry's own hosts follow it in the runtime's settings.
     First,
+    /// A first entry that the last one follows at once, so the runtime has not tried the registry when it comes there.
+    BeforeLast,
     /// The last or the only entry.
     Last,
 }
@@ -60,44 +55,61 @@ impl MayHideLogin {
 impl MirrorEntry {
     /// What comes before `/v2`.
     pub(crate) const PATHS: [(&str, Self); 2] =
-        [("/redirect", Self::Redirecting), ("/first", Self::First)];
+        [("/redirect", Self::BeforeLast), ("/first", Self::First)];
 
     fn is_first(self) -> bool {
-        matches!(self, Self::Redirecting | Self::First)
+        matches!(self, Self::BeforeLast | Self::First)
     }
 }
 
 /// The requests that have just failed at a first entry.
 #[derive(Debug, Default)]
-pub(crate) struct FirstTries(Mutex<HashMap<Digest, (Instant, FailedTry)>>);
-
-#[derive(Debug, Clone)]
-enum FailedTry {
-    Refused(RegistryRefusal),
-    SentToRegistry(RegistryFailure),
-}
+pub(crate) struct FirstTries(Mutex<HashMap<Digest, (Instant, RegistryRefusal)>>);
 
 impl FirstTries {
-    fn insert(&self, call: &RegistryCall<'_>, failed: FailedTry) {
+    fn insert(&self, call: &RegistryCall<'_>, refusal: RegistryRefusal) {
         let mut tries = self.0.lock();
-        tries.retain(|_, (at, failed)| match failed {
-            FailedTry::Refused(_) => at.elapsed() < NEXT_REQUEST,
-            FailedTry::SentToRegistry(_) => at.elapsed() < OWN_TRY,
-        });
+        tries.retain(|_, (at, _)| at.elapsed() < NEXT_REQUEST);
         if tries.len() < MAX_TRIES {
-            tries
-                .entry(key_of(call))
-                .or_insert((Instant::now(), failed));
+            tries.insert(key_of(call), (Instant::now(), refusal));
         }
     }
 
-    fn get(&self, call: &RegistryCall<'_>) -> Option<(Instant, FailedTry)> {
-        let tries = self.0.lock();
-        (!tries.is_empty()).then(|| tries.get(&key_of(call)).cloned())?
+    fn take(&self, call: &RegistryCall<'_>) -> Option<RegistryRefusal> {
+        let mut tries = self.0.lock();
+        if tries.is_empty() {
+            return None;
+        }
+        let (at, refusal) = tries.remove(&key_of(call))?;
+        (at.elapsed() < NEXT_REQUEST).then_some(refusal)
+    }
+}
+
+/// The registries and programs whose first entry has lately been [`MirrorEntry::BeforeLast`].
+#[derive(Debug)]
+pub(crate) struct AdjacentEntries(LazyCache<Digest, ()>);
+
+impl Default for AdjacentEntries {
+    fn default() -> Self {
+        Self(LazyCache::expiring(MAX_TRIES as u64, OWN_TRY))
+    }
+}
+
+impl AdjacentEntries {
+    fn key_of(call: &RegistryCall<'_>) -> Digest {
+        Digest::sha256(format!("{} {}", call.request.repository.registry, call.agent()).as_bytes())
     }
 
-    fn remove(&self, call: &RegistryCall<'_>) {
-        self.0.lock().remove(&key_of(call));
+    async fn record(&self, call: &RegistryCall<'_>) {
+        match call.entry {
+            MirrorEntry::BeforeLast => self.0.insert(Self::key_of(call), ()).await,
+            MirrorEntry::First => self.0.invalidate(&Self::key_of(call)).await,
+            MirrorEntry::Last => {}
+        }
+    }
+
+    fn contains(&self, call: &RegistryCall<'_>) -> bool {
+        self.0.contains_key(&Self::key_of(call))
     }
 }
 
@@ -125,12 +137,15 @@ impl RegistryFront {
     ) -> Result<Reply, RegistryRefusal> {
         let repository = &call.request.repository;
         match &call.request.object {
-            RequestedObject::Manifest(tag @ Reference::Tag(_))
-                if call.may_hide_login && !self.resolves_as_registry_would(call, tag) =>
-            {
-                let why = "the runtime resolves this registry's tags itself, with its own login";
-                call.record_problem(PullProblem::NoCredentials, why);
-                return Err(RegistryRefusal::no_manifest(why));
+            RequestedObject::Manifest(tag @ Reference::Tag(_)) => {
+                if call.may_hide_login && !self.resolves_as_registry_would(call, tag) {
+                    return Err(Box::pin(self.leave_tag_to_runtime(call)).await);
+                }
+                self.adjacent_entries.record(call).await;
+                // The runtime's own try has failed.
+                if call.entry == MirrorEntry::Last {
+                    self.own_tries.end(|| key_of(call));
+                }
             }
             RequestedObject::Manifest(Reference::Digest(digest))
                 if !call.is_head()
@@ -144,30 +159,70 @@ impl RegistryFront {
             }
             _ => {}
         }
-        if let Some((at, FailedTry::Refused(refusal))) = self.first_tries.get(call) {
-            self.first_tries.remove(call);
-            if call.entry == MirrorEntry::Last && at.elapsed() < NEXT_REQUEST {
-                return Err(refusal);
-            }
+        let at_first_entry = self.first_tries.take(call);
+        if let Some(refusal) = at_first_entry.filter(|_| call.entry == MirrorEntry::Last) {
+            return Err(refusal);
         }
         let reply = if self.stays(call) {
             Box::pin(self.serve_staying(call)).await
         } else {
             Box::pin(self.serve_content(call)).await
         };
-        if let Err(refusal) = &reply
-            && refusal.is_outage
-        {
-            if call.entry.is_first() {
-                self.first_tries
-                    .insert(call, FailedTry::Refused(refusal.clone()));
+        match &reply {
+            Ok(reply) if reply.response.status().is_success() => {
+                self.own_tries.end(|| key_of(call))
             }
-            // While the registry answers their probes, holders serve no listed image. So the cluster may hold this tag after all.
-            if self.content.opens_in_outage(repository) {
-                self.follow_own_try(call, true);
+            Err(refusal) if refusal.is_outage => {
+                if call.entry.is_first() {
+                    self.first_tries.insert(call, refusal.clone());
+                }
+                // While the registry answers their probes, holders serve no listed image. So the cluster may hold this tag after all.
+                if self.content.opens_in_outage(repository) {
+                    self.follow_own_try(call, true);
+                }
             }
+            _ => {}
         }
         reply
+    }
+
+    pub(crate) fn held_tags_for(&self, call: &RegistryCall<'_>) -> HeldTags {
+        match call.entry {
+            _ if self.is_public_only => HeldTags::OnlyIfAssumedDown,
+            MirrorEntry::First if call.is_containerd() => HeldTags::IfStranded,
+            MirrorEntry::Last if !self.adjacent_entries.contains(call) => HeldTags::InOutage,
+            _ => HeldTags::OnlyIfAssumedDown,
+        }
+    }
+
+    /// The refusal in place of a held tag. It reads as if the tag were not held, and the last entry does not repeat it.
+    pub(crate) fn withhold(
+        &self,
+        call: &RegistryCall<'_>,
+        cause: FailureCause,
+        is_private: bool,
+    ) -> RegistryRefusal {
+        // Podman and CRI-O send `GET`, and stay with the registry if it works. A pod must not be able to make a tag count as moved.
+        if call.is_head() && !self.is_public_only {
+            self.follow_own_try(call, is_private);
+        }
+        let remedy = match call.entry {
+            _ if self.is_public_only => "pods get a held tag only with assume_down",
+            MirrorEntry::First if call.is_containerd() => {
+                "containerd tries the registry itself before it gets a held tag"
+            }
+            MirrorEntry::First => {
+                "Docker, Podman and CRI-O get a held tag only after `darner setup --held-tags`, or with assume_down"
+            }
+            _ => {
+                "settings with /redirect get a held tag only with assume_down; repeat `darner setup`"
+            }
+        };
+        call.record_problem(PullProblem::Unavailable, &format!("{cause}, and {remedy}"));
+        RegistryRefusal {
+            is_outage: false,
+            ..self.not_held(call, cause, self.connect_problem(call, cause))
+        }
     }
 
     /// Whether the client gets the same image here as with its login at the registry.
@@ -189,97 +244,6 @@ impl RegistryFront {
             || self
                 .content
                 .decides_tag_alone(repository, &ResolveTarget::Manifest(tag.clone()))
-    }
-
-    /// The failure after which the runtime was sent to the registry with this request, unless the registry has answered this node
-    /// since. The first entry reuses it too, since containerd repeats its request there after the registry's 401 or 429.
-    pub(crate) fn take_first_failure(&self, call: &RegistryCall<'_>) -> Option<RegistryFailure> {
-        let (at, FailedTry::SentToRegistry(failure)) = self.first_tries.get(call)? else {
-            return None;
-        };
-        let served_at = self
-            .upstreams
-            .get(&call.request.repository.registry)?
-            .status(None)
-            .served_at;
-        let is_first = call.entry.is_first();
-        let stands =
-            served_at < Some(at) && at.elapsed() < if is_first { NEXT_REQUEST } else { OWN_TRY };
-        if !(is_first && stands) {
-            self.first_tries.remove(call);
-        }
-        stands.then_some(failure)
-    }
-
-    /// The reply in place of `content`, if that is a held tag and the runtime is to try the registry first.
-    pub(crate) async fn send_to_registry(
-        &self,
-        call: &RegistryCall<'_>,
-        content: &Descriptor,
-    ) -> Option<Result<Reply, RegistryRefusal>> {
-        let (repository, RequestedObject::Manifest(Reference::Tag(tag))) =
-            (&call.request.repository, &call.request.object)
-        else {
-            return None;
-        };
-        let comes_back = |it: &RegistryFailure| {
-            !matches!(
-                it.cause(),
-                FailureCause::TimedOut | FailureCause::InvalidResponse
-            )
-        };
-        let Some(failure) = content
-            .failure
-            .clone()
-            .filter(|it| call.entry.is_first() && comes_back(it))
-        else {
-            self.own_tries.end(|| key_of(call));
-            return None;
-        };
-        call.pull
-            .inspect(|pull| pull.explain(ResolutionReason::SentToRegistry));
-        self.follow_own_try(call, content.is_private());
-        if Box::pin(self.would_skip_needed_try(call)).await {
-            return Some(Err(call.unavailable(&format!(
-                "the mirror's DNS, proxy or CAs fail for {0}, and this containerd may refuse a redirect there, so a held tag could be outdated. \
-                 If the registry is down, add {0} to assume_down {1}",
-                repository.registry,
-                place_of_outage_files()
-            ))));
-        }
-        let message = format!(
-            "{}, so the runtime tries the registry itself",
-            failure.cause()
-        );
-        self.first_tries
-            .insert(call, FailedTry::SentToRegistry(failure));
-        if call.entry == MirrorEntry::First {
-            return Some(Err(RegistryRefusal::unavailable(
-                OciErrorCode::ManifestUnknown,
-                message,
-            )));
-        }
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-        let location = format!(
-            "{}/v2/{}/manifests/{tag}",
-            default_address(repository.registry.as_str()),
-            repository.name
-        );
-        insert(response.headers_mut(), header::LOCATION, location);
-        Some(Ok(response.into()))
-    }
-
-    /// Whether the runtime may reach a registry that the mirror does not, and may refuse the redirect there.
-    async fn would_skip_needed_try(&self, call: &RegistryCall<'_>) -> bool {
-        let registry = &call.request.repository.registry;
-        let may_refuse = call.entry == MirrorEntry::Redirecting
-            && screens_redirects(call.agent())
-            && !is_built_in(registry);
-        match self.upstreams.get(registry).filter(|_| may_refuse) {
-            Some(upstream) => upstream.may_work_at_private_address().await,
-            None => false,
-        }
     }
 
     fn follow_own_try(&self, call: &RegistryCall<'_>, is_private: bool) {

@@ -24,15 +24,8 @@ pub(crate) async fn serve(
     method: Method,
     uri: Uri,
 ) -> Response<Body> {
-    if !front.is_loopback_listener {
-        let message = "this path is only for programs on the mirror's own machine";
-        let status = StatusCode::FORBIDDEN;
-        return RegistryRefusal::new(status, OciErrorCode::Denied, message).into_response();
-    }
-    if method != Method::GET {
-        let message = "this path accepts only GET";
-        let status = StatusCode::METHOD_NOT_ALLOWED;
-        return RegistryRefusal::new(status, OciErrorCode::Unsupported, message).into_response();
+    if let Err(refusal) = front.admit_local_get(&method) {
+        return refusal.into_response();
     }
     let digest: Digest = match uri
         .path()

@@ -7,11 +7,12 @@
 //! so that the client falls back to the registry (404 for a blob, 503 for anything else, never 429)
 //! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection. [`staying`] has the
 //! exception for clients that do not fall back. A name that the cluster holds may take longer, and [`entries`] lets the runtime try the
-//! registry before it gets a held tag.
+//! registry before it gets a held tag. [`step_aside`] keeps a refusal from hiding the registry's own error.
 
 mod call;
 mod challenge;
 mod entries;
+mod failing;
 mod forward;
 mod holders;
 mod identify;
@@ -22,7 +23,6 @@ mod moved_tags;
 mod no_content;
 mod pods;
 mod recording;
-mod redirect;
 mod referrers;
 mod refusal;
 mod request;
@@ -30,6 +30,7 @@ mod routes;
 mod runtime_requests;
 mod serve;
 mod staying;
+mod step_aside;
 mod tags;
 
 use std::io;
@@ -72,6 +73,7 @@ pub struct RegistryFront {
     is_confidential: bool,
     logins: Logins,
     first_tries: entries::FirstTries,
+    adjacent_entries: entries::AdjacentEntries,
     own_tries: moved_tags::OwnTries,
     /// Set for the listener for [`pods`].
     is_public_only: bool,
@@ -132,6 +134,7 @@ impl RegistryFront {
             is_confidential: is_loopback_listener || settings.tls,
             logins: logins.map_err(RegistryError::Logins)?,
             first_tries: Default::default(),
+            adjacent_entries: Default::default(),
             own_tries: Default::default(),
             is_public_only: false,
         })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{Method, StatusCode, header};
 use axum::response::IntoResponse as _;
 use darner_mirror_frontend::layers::access_log::RequestedName;
 use darner_mirror_frontend::layers::metrics::{RequestFailure, RequestKind};
@@ -39,6 +39,27 @@ pub(crate) async fn unknown_path(
 }
 
 impl RegistryFront {
+    /// The check for the paths that serve Darner's own commands.
+    pub(crate) fn admit_local_get(&self, method: &Method) -> Result<(), RegistryRefusal> {
+        if !self.is_loopback_listener {
+            let message = "this path is only for programs on the mirror's own machine";
+            return Err(RegistryRefusal::new(
+                StatusCode::FORBIDDEN,
+                OciErrorCode::Denied,
+                message,
+            ));
+        }
+        if method != Method::GET {
+            let (status, message) = (StatusCode::METHOD_NOT_ALLOWED, "this path accepts only GET");
+            return Err(RegistryRefusal::new(
+                status,
+                OciErrorCode::Unsupported,
+                message,
+            ));
+        }
+        Ok(())
+    }
+
     pub(crate) fn refuse_path(&self, parts: &Parts) -> Response<Body> {
         let refusal = request::check_head(parts)
             .err()
@@ -52,13 +73,18 @@ impl RegistryFront {
         parts: &Parts,
         refusal: RegistryRefusal,
     ) -> Response<Body> {
-        if refusal.code == OciErrorCode::NameUnknown {
-            self.record_not_mirrored(parts);
+        let stepped_aside = if refusal.code == OciErrorCode::NameUnknown {
             self.failed(RequestFailure::NotMirrored);
+            self.record_not_mirrored(parts)
+                .and_then(|it| self.step_aside(parts, &it.repository, &refusal))
         } else {
             self.failed(RequestFailure::Malformed);
-        }
-        self.without_repository(parts, refusal.into_response())
+            None
+        };
+        self.without_repository(
+            parts,
+            stepped_aside.unwrap_or_else(|| refusal.into_response()),
+        )
     }
 
     fn without_repository(&self, parts: &Parts, mut response: Response<Body>) -> Response<Body> {

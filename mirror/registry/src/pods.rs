@@ -2,8 +2,9 @@
 //!
 //! These clients run any user's code, and use plain HTTP. So they get only what a named registry gives anonymous clients:
 //!
-//! - Their credentials are dropped, and no response asks for any. What is not public gets 404, on which a client goes to the
-//!   registry with its own login.
+//! - Their credentials are dropped, and no response asks for any. What is not public gets a refusal, on which a client goes to
+//!   the registry with its own login.
+//! - They get no held tag without `assume_down`, since the mirror sees neither their images nor their own try at the registry.
 //! - No request is [forwarded](crate::forward), since that would use the operator's account for an open repository.
 //! - They have their own limit on requests, so that they cannot keep the node's runtime waiting for a permit.
 //! - They get a share of each registry's `max_connections`: an eighth for look-ups, and a quarter for downloads.
@@ -125,15 +126,24 @@ impl RegistryFront {
                     ..reply
                 })
             }
-            Err(error @ (ResolveError::Blocked | ResolveError::Unavailable(_))) => {
-                self.unresolved(call, error).await
-            }
+            Err(
+                error @ (ResolveError::Blocked
+                | ResolveError::Unavailable(_)
+                | ResolveError::Withheld { .. }),
+            ) => self.unresolved(call, error).await,
             Err(error) if error.is_about_credentials() => {
                 call.record_problem(
                     PullProblem::NoCredentials,
                     "[pods] listen serves only public images",
                 );
-                Err(not_served())
+                // containerd and BuildKit would show a 404 in place of the registry's refusal of their login.
+                Err(match object {
+                    RequestedObject::Manifest(_) => RegistryRefusal::unavailable(
+                        OciErrorCode::ManifestUnknown,
+                        "the registry denies anonymous clients this image, and this address serves only public images",
+                    ),
+                    _ => not_served(),
+                })
             }
             Err(_) => Err(call.not_found()),
         }

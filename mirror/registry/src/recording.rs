@@ -35,18 +35,18 @@ impl RegistryFront {
         )
     }
 
-    /// Records a request for a registry that is not configured.
-    pub(crate) fn record_not_mirrored(&self, parts: &Parts) {
+    /// Records a request for a registry that is not configured, and returns that request.
+    pub(crate) fn record_not_mirrored(&self, parts: &Parts) -> Option<ContentRequest> {
         let all = KnownRegistries {
             known: |_: &RegistryName, _| true,
             takes_unnamed: true,
             default: &self.default_upstream,
         };
-        if let Ok(request) = request::parse(&parts.uri, all)
-            && let Some(pull) = self.begin_pull(parts, &request)
-        {
+        let request = request::parse(&parts.uri, all).ok()?;
+        if let Some(pull) = self.begin_pull(parts, &request) {
             pull.fail(PullProblem::NotMirrored, "");
         }
+        Some(request)
     }
 
     /// A look-up waits for the registry, unless the node has had to go past the repository's owners.

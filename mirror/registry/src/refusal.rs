@@ -49,6 +49,8 @@ pub(crate) struct RegistryRefusal {
     pub(crate) close: bool,
     /// Whether it only sends the client to the registry, because the mirror has got no answer or no bytes.
     pub(crate) is_outage: bool,
+    /// The mirror does not know what the registry would say. See [`step_aside`](crate::step_aside).
+    pub(crate) steps_aside: bool,
 }
 
 impl RegistryRefusal {
@@ -60,10 +62,11 @@ impl RegistryRefusal {
             size: None,
             close: false,
             is_outage: false,
+            steps_aside: false,
         }
     }
 
-    /// Used for all failures of blobs: Docker repeats requests for a minute on 5xx, while on 404
+    /// Also used for failures of blobs: Docker's classic image store repeats requests for a minute on 5xx, while on 404
     /// every client falls back to another source immediately.
     pub(crate) fn no_blob(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, OciErrorCode::BlobUnknown, message)
@@ -98,6 +101,13 @@ impl RegistryRefusal {
                 OciErrorCode::SizeInvalid,
                 format!("the range is outside the content's {size} bytes"),
             )
+        }
+    }
+
+    pub(crate) fn and_step_aside(self) -> Self {
+        Self {
+            steps_aside: true,
+            ..self
         }
     }
 

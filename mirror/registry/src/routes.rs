@@ -13,7 +13,7 @@ use tower::util::MapResponseLayer;
 use crate::entries::{MayHideLogin, MirrorEntry};
 use crate::identify::Proxied;
 use crate::no_content::{ping, unknown_path};
-use crate::{RegistryFront, holders, logins, serve};
+use crate::{RegistryFront, failing, holders, logins, serve};
 
 const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
 
@@ -32,6 +32,7 @@ impl RegistryFront {
             .nest(MayHideLogin::PATH, entries().layer(Extension(MayHideLogin)))
             .route("/token", any(logins::serve_token))
             .route("/token/{*registry}", any(logins::serve_token))
+            .route("/failing-registries", any(failing::serve))
             .route("/holders/{*digest}", any(holders::serve));
         self.with_common_layers(routes)
     }

@@ -78,6 +78,12 @@ impl RegistryFront {
             };
         };
         let reply = self.serve_at_entry(call).await;
+        if let Err(refusal) = &reply
+            && refusal.steps_aside
+            && let Some(response) = self.step_aside(parts, &call.request.repository, refusal)
+        {
+            return response;
+        }
         let reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
         let response = self.complete(parts, call, reply).await;
         admission::hold(response, call.outlet, Some(permit))
@@ -142,9 +148,6 @@ impl RegistryFront {
         }
         match resolved {
             Ok(content) => {
-                if let Some(reply) = self.send_to_registry(call, &content).await {
-                    return reply;
-                }
                 self.record_lookup(call, &content, asked_at.elapsed());
                 self.send(call, &content).await
             }
@@ -162,13 +165,9 @@ impl RegistryFront {
         target: &ResolveTarget,
     ) -> Result<Descriptor, ResolveError> {
         let repository = &call.request.repository;
-        let caller = Caller {
-            failure: self.take_first_failure(call),
-            ..self.caller(call)
-        };
         let (resolved, reason) = self
             .content
-            .resolve_explained(repository, target, caller)
+            .resolve_explained(repository, target, self.caller(call))
             .await;
         call.pull.inspect(|pull| pull.explain(reason));
         resolved
@@ -189,7 +188,7 @@ impl RegistryFront {
             may_send_passwords: self.is_confidential,
             is_own_client: !self.is_public_only,
             budget: call.budget.clone(),
-            failure: None,
+            held_tags: self.held_tags_for(call),
         }
     }
 
@@ -317,19 +316,25 @@ impl RegistryFront {
                 }
             }
             ResolveError::Refused(refusal) => self.pass_refusal(call, refusal),
+            ResolveError::Withheld { cause, is_private } => {
+                Err(self.withhold(call, cause, is_private))
+            }
             ResolveError::AccessUnknown(cause) => {
                 self.failed(RequestFailure::Forwarding);
                 let problem = cause.and_then(|cause| self.connect_problem(call, cause));
                 Err(match cause {
                     Some(cause)
                         if cause.outage() == Some(RegistryOutage::Down)
-                            || cause == FailureCause::Pending =>
+                            || matches!(
+                                cause,
+                                FailureCause::Pending | FailureCause::NotContacted
+                            ) =>
                     {
                         self.not_held(call, cause, problem)
                     }
-                    Some(cause) => {
-                        call.unavailable(&format!("access to it cannot be checked now: {cause}"))
-                    }
+                    Some(cause) => call.unavailable(&format!(
+                        "{cause}, so access to the image cannot be checked now"
+                    )),
                     None => call.unavailable("access to it cannot be checked now"),
                 })
             }
@@ -355,7 +360,7 @@ impl RegistryFront {
         }
     }
 
-    /// The refusal in an outage. Its text does not show whether the node has private content of that name.
+    /// The refusal in an outage, with the cause before any advice. Its text does not show whether the cluster holds the image.
     pub(crate) fn not_held(
         &self,
         call: &RegistryCall<'_>,
@@ -366,10 +371,11 @@ impl RegistryFront {
             FailureCause::Pending => FailureCause::TimedOut,
             cause => cause,
         };
-        let failure = format!("{cause}, and no node can serve this image");
         // The mirror has not tried the registry, so the settings for an outage are no remedy.
         if cause == FailureCause::NotContacted {
-            return call.unavailable_by(&failure, problem);
+            return call
+                .unavailable_by(&cause.to_string(), problem)
+                .and_step_aside();
         }
         let repository = &call.request.repository;
         let upstream = self.upstreams.get(&repository.registry);
@@ -378,22 +384,26 @@ impl RegistryFront {
         let place = place_of_outage_files();
         let cover = if !self.content.opens_in_outage(repository) {
             format!(
-                "If it is private or only one node has it, add {repository} to open_in_outage {place}"
+                "If the image is private or only one node has it, add {repository} to open_in_outage {place}"
             )
         } else if is_down {
             "`darner images --outage` shows which images the nodes hold".to_owned()
         } else {
             format!(
-                "If it is private and the registry is down, add {} to assume_down {place}",
+                "If the image is private and the registry is down, add {} to assume_down {place}",
                 repository.registry
             )
         };
         // A registry that has never answered may work, and the mirror may lack a setting.
         let needs_no_setting = is_down && status.is_some_and(|it| it.has_answered);
-        call.unavailable_by(
-            &format!("{failure}. {cover}"),
-            problem.filter(|_| !needs_no_setting),
-        )
+        // A pull's record has room for one remedy.
+        let recorded = problem.clone().filter(|_| !needs_no_setting);
+        call.record_problem(
+            PullProblem::Unavailable,
+            &recorded.unwrap_or(format!("{cause}. {cover}")),
+        );
+        let problem = problem.map_or(String::new(), |it| format!(" {it}."));
+        call.unavailable(&format!("{cause}.{problem} {cover}"))
     }
 
     /// The failed connection that explains `cause`, if any. It becomes a problem of the node's health.
@@ -429,7 +439,7 @@ impl RegistryFront {
 }
 
 /// Where an operator lists repositories and registries during an outage, by default.
-pub(crate) fn place_of_outage_files() -> &'static str {
+fn place_of_outage_files() -> &'static str {
     if darner_service::kubernetes::is_in_pod() {
         "in the ConfigMap darner-outage"
     } else {

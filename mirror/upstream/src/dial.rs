@@ -139,11 +139,6 @@ impl DialGuard {
         ))
     }
 
-    /// Whether the upstream's own host is known to have only public addresses.
-    pub(super) fn is_public(&self) -> bool {
-        self.0.own.is_some() && *self.reach() == Some(Zone::Public)
-    }
-
     fn admits(&self, address: IpAddr) -> bool {
         zone(address) <= self.reach().unwrap_or(Zone::Public)
     }

@@ -71,6 +71,11 @@ impl RegistryOrigin {
         self.has_other_host
     }
 
+    /// Whether it is the address that the registry's name stands for.
+    pub(super) fn is_default(&self) -> bool {
+        self.namespace.is_none() && self.path_prefix.is_empty() && self.project.is_empty()
+    }
+
     /// Sets the token service that the operator has configured.
     pub(super) fn with_token_service(self, url: Option<&str>) -> Result<Self, UpstreamFault> {
         let token_service = url.map(Url::parse).transpose();

@@ -6,7 +6,7 @@ use darner_proto::name::RepositoryName;
 use tokio::time::Instant;
 
 use crate::contact::ConnectCause;
-use crate::health::{DownCause, TrafficEvent};
+use crate::health::TrafficEvent;
 use crate::{RegistryHealth, Upstream};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,19 +77,12 @@ impl Upstream {
         }
     }
 
-    /// Whether the last connection has failed at this node's own DNS, proxy or CAs, and the registry may have a private address.
-    pub async fn may_work_at_private_address(&self) -> bool {
-        if self.inner.registry.transport.pool.guard().is_public() {
-            return false;
-        }
-        match self.contacts().failing().and_then(|it| it.failure()) {
-            Some((ConnectCause::UnknownName | ConnectCause::UnknownAuthority, _)) => {
-                self.status(None).health != RegistryHealth::Down(DownCause::Assumed)
-            }
-            // A working proxy may report that the registry is down.
-            Some((ConnectCause::Proxy, _)) => !self.probe().await.is_down(),
-            _ => false,
-        }
+    /// Whether this node asks the address that a runtime would ask by default, without a proxy or a cache.
+    pub fn is_asked_directly(&self) -> bool {
+        let transport = &self.inner.registry.transport;
+        self.inner.mirrors.is_empty()
+            && transport.origin.is_default()
+            && !transport.pool.uses_proxy_for(&transport.origin.ping())
     }
 
     /// Whether a failed request shows that the registry needs an entry in the settings. A node that has joined during an outage has

@@ -1,8 +1,6 @@
-//! One request that is being resolved. [`ResolveCall::decide`] is its whole path.
+//! One request that is being resolved. [`ResolveCall::decide`] is the whole path of one [round](super::rounds).
 
-use std::ops::Range;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use darner_mirror_resolve::access::checker::{AccessChecker, AccessRequest};
 use darner_mirror_resolve::access::logins::ClientLogin;
@@ -16,7 +14,7 @@ use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use futures_util::FutureExt as _;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::describe::{Decision, Resolved};
 use super::view::{ClientView, RequestFacts, SharedAnswer};
@@ -24,11 +22,6 @@ use super::{Explained, RegistryFailure};
 use crate::{
     Caller, CallerKind, ContentService, Descriptor, Freshness, ResolutionReason, ResolveError,
 };
-
-/// The last round of requests under a rate limit begins in this span after the first.
-const LAST_ROUND: Range<Duration> = Duration::from_millis(3500)..Duration::from_millis(4500);
-/// Follows the quick retries of the registry client.
-const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(800);
 
 pub(super) struct ResolveCall<'a> {
     pub(super) service: &'a ContentService,
@@ -69,9 +62,7 @@ impl<'a> ResolveCall<'a> {
             ));
         };
         let began_at = Instant::now();
-        let deadline =
-            caller.budget.deadline().max(began_at + timeouts::HELD_NAME) + timeouts::SLOW_REGISTRY;
-        let budget = caller.budget.with_deadline(deadline);
+        let budget = beyond_longest_wait(&caller.budget, began_at);
         Ok(Self {
             service,
             upstream: upstream.within(&budget),
@@ -89,6 +80,14 @@ impl<'a> ResolveCall<'a> {
         })
     }
 
+    /// Makes this a new request of the same client.
+    pub(super) fn begin_within(&mut self, budget: RequestBudget) {
+        (self.began_at, self.began_ms) = (Instant::now(), now_ms());
+        self.budget = beyond_longest_wait(&budget, self.began_at);
+        self.upstream = self.upstream.within(&self.budget);
+        self.caller.budget = budget;
+    }
+
     /// In an open repository the operator's credentials come first. A client's own still count where those fail.
     pub(super) async fn answer_with_best_account(&mut self) -> Explained {
         let own_kind = self.caller.kind;
@@ -97,7 +96,7 @@ impl<'a> ResolveCall<'a> {
         {
             let answer = self.answer_as(CallerKind::OfOpenRepository).boxed().await;
             let may_do_better = |error: &ResolveError| {
-                !matches!(error, ResolveError::Blocked)
+                !matches!(error, ResolveError::Blocked | ResolveError::Withheld { .. })
                     && (own_kind == CallerKind::WithCredentials || error.is_about_credentials())
             };
             if !answer.0.as_ref().is_err_and(may_do_better) {
@@ -110,14 +109,7 @@ impl<'a> ResolveCall<'a> {
     async fn answer_as(&mut self, kind: CallerKind) -> Explained {
         self.kind = kind;
         self.facts = self.collect_facts().await;
-        let (decision, failure) = loop {
-            (self.shared, self.sent) = Default::default();
-            let (decision, failure) = self.decide().await;
-            match self.next_round_at(&decision, failure.as_ref()) {
-                Some(at) => sleep_until(at).await,
-                None => break (decision, failure),
-            }
-        };
+        let (decision, failure) = self.decide_in_rounds().await;
         self.record_failed_name(&decision).await;
         if kind != CallerKind::Operator {
             self.service.0.decisions.count(&decision);
@@ -158,18 +150,14 @@ impl<'a> ResolveCall<'a> {
     }
 
     /// The registry's response stands. Only after a failure may held content stand in, and the failure is then returned too.
-    async fn decide(&self) -> (Decision, Option<RegistryFailure>) {
+    pub(super) async fn decide(&self) -> (Decision, Option<RegistryFailure>) {
         if let Some(error) = self.failed_name().await {
             return (
                 (Resolved::Failed(error), ResolutionReason::ManifestFailed),
                 None,
             );
         }
-        let response = match &self.caller.failure {
-            Some(failure) => Err(failure.clone()),
-            None => self.race_registry_and_time().boxed().await,
-        };
-        let decision = match response {
+        let decision = match self.race_registry_and_time().boxed().await {
             Ok(response) => self.pass_on(response).await,
             Err(failure) => Err(failure),
         };
@@ -179,31 +167,7 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
-    /// A short rate limit on a manifest is outlasted only if nothing else serves the client, since containerd would fail on it.
-    fn next_round_at(
-        &self,
-        decision: &Decision,
-        failure: Option<&RegistryFailure>,
-    ) -> Option<Instant> {
-        let is_unserved = matches!(&decision.0, Resolved::Failed(error) if error.is_outage());
-        let is_limited =
-            failure?.cause() == FailureCause::RateLimited && self.caller.failure.is_none();
-        let is_manifest = matches!(self.target, ResolveTarget::Manifest(_));
-        (is_unserved && is_limited && is_manifest && self.upstream.clients_fall_back())
-            .then_some(())?;
-        let mut at = Instant::now() + self.status().limited_for.max(RATE_LIMIT_PAUSE);
-        if self.budget.next_round()? {
-            at = at.max(self.began_at + LAST_ROUND.start);
-        }
-        (at < self
-            .caller
-            .budget
-            .deadline()
-            .min(self.began_at + LAST_ROUND.end))
-        .then_some(at)
-    }
-
-    async fn collect_facts(&self) -> RequestFacts {
+    pub(super) async fn collect_facts(&self) -> RequestFacts {
         let (resolver, repository, target) =
             (&self.service.0.resolver, self.repository, self.target);
         let is_manifest = matches!(target, ResolveTarget::Manifest(_));
@@ -327,4 +291,9 @@ impl<'a> ResolveCall<'a> {
         let logins = self.checker()?.access().credentials().logins();
         Some(logins.add(self.repository, digest, account))
     }
+}
+
+fn beyond_longest_wait(budget: &RequestBudget, began_at: Instant) -> RequestBudget {
+    let longest = budget.deadline().max(began_at + timeouts::HELD_NAME);
+    budget.with_deadline(longest + timeouts::SLOW_REGISTRY)
 }

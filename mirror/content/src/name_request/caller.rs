@@ -8,6 +8,8 @@ use darner_proto::peer::{FailureCause, LookupFailure};
 use http::{HeaderMap, StatusCode, header};
 use tokio::time::Instant;
 
+use super::HeldTags;
+
 /// No client waits for the operator's requests, so registries get more time.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,8 +33,7 @@ pub struct Caller {
     /// Whether it is a client of this node's own registry listener or proxy. Only those get private images in an outage.
     pub is_own_client: bool,
     pub budget: RequestBudget,
-    /// How the registry has just failed this client's same request, which is then not sent again.
-    pub failure: Option<RegistryFailure>,
+    pub held_tags: HeldTags,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,12 +65,18 @@ pub enum ResolveError {
     AccessUnknown(Option<FailureCause>),
     /// Upstream cannot be asked, and nothing is held.
     Unavailable(LookupFailure),
+    /// The registry has failed, and this caller [may not get](HeldTags) the tag that the cluster holds.
+    Withheld {
+        cause: FailureCause,
+        is_private: bool,
+    },
 }
 
 /// How the registry has failed a request.
 #[derive(Debug, Clone)]
 pub struct RegistryFailure {
     pub(crate) lookup: LookupFailure,
+    pub(crate) at: Instant,
     /// The request for the content itself has failed, and not only a login.
     pub(crate) is_at_content: bool,
     /// What the client gets if nothing is held, in place of an error: a challenge that it may be able to follow, or a 401 or 403.
@@ -80,6 +87,7 @@ impl RegistryFailure {
     pub(crate) fn new(lookup: impl Into<LookupFailure>, is_at_content: bool) -> Self {
         Self {
             lookup: lookup.into(),
+            at: Instant::now(),
             is_at_content,
             refusal: None,
         }
@@ -90,7 +98,7 @@ impl RegistryFailure {
         self.lookup.cause == FailureCause::TimedOut
     }
 
-    pub fn cause(&self) -> FailureCause {
+    pub(crate) fn cause(&self) -> FailureCause {
         self.lookup.cause
     }
 }
@@ -141,7 +149,7 @@ impl Caller {
             may_send_passwords: false,
             is_own_client: false,
             budget: RequestBudget::until(deadline),
-            failure: None,
+            held_tags: HeldTags::InOutage,
         }
     }
 

@@ -89,6 +89,8 @@ impl ResolveCall<'_> {
                 }
                 Some(&ResolveError::NotPublic)
             }
+            // The rest of the pull may be held too.
+            Resolved::Failed(ResolveError::Withheld { .. }) => None,
             Resolved::Failed(error) => Some(error),
             _ => None,
         };

@@ -39,7 +39,7 @@ impl ResolveCall<'_> {
             return self.uncovered(failure, TagGap::Unknown).await;
         }
 
-        if self.caller.failure.is_none() && self.facts.may_be_public() {
+        if self.facts.may_be_public() {
             // An owner may reach the registry, and its answer is then the newest record.
             let deadline = if failure.is_hang() {
                 Instant::now()

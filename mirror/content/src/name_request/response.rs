@@ -3,9 +3,11 @@
 //! Content that upstream has removed is served only with `keep_removed`, and only if it was public when upstream last
 //! answered for it. Credentials that the client sends are checked upstream first.
 
+mod rules;
+
 use darner_mirror_resolve::access::checker::GrantedContent;
 use darner_mirror_resolve::judge::{Judgement, RefusedSender, judge_refusal};
-use darner_mirror_resolve::names::{LookupAnswer, PublicContent, RefusalKind};
+use darner_mirror_resolve::names::{LookupAnswer, PublicContent};
 use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::name::Reference;
 use darner_proto::oci::manifest_digest;
@@ -19,6 +21,7 @@ use super::describe::{Decision, Resolved};
 use super::request::{LookupPurpose, RegistryResponse};
 use super::view::ClientView;
 use crate::{ResolutionReason, ResolveError};
+use rules::{AfterRefusal, RefusalDoubt, WithoutPublicCopy};
 
 impl ResolveCall<'_> {
     pub(super) async fn pass_on(
@@ -70,18 +73,9 @@ impl ResolveCall<'_> {
                     ResolutionReason::KeptAfterRemoval,
                 ));
             }
-            LookupAnswer::Refused(refusal) => match (&refusal.response, refusal.kind) {
-                (Some(response), _)
-                    if !(is_operator && response.status == StatusCode::FORBIDDEN) =>
-                {
-                    (ResolveError::Refused(response.clone()), response.status)
-                }
-                (_, RefusalKind::NotFound) => (ResolveError::NotFound, StatusCode::NOT_FOUND),
-                _ => (
-                    in_place_of_refusal.unwrap_or(ResolveError::NotPublic),
-                    StatusCode::UNAUTHORIZED,
-                ),
-            },
+            LookupAnswer::Refused(refusal) => {
+                self.facts.error_of_lookup(refusal, in_place_of_refusal)
+            }
         };
         if self.is_listed() || self.facts.has_private_record {
             let refusal = match &error {
@@ -98,10 +92,7 @@ impl ResolveCall<'_> {
         let (facts, digest) = (&self.facts, granted.known.digest);
         // The registry has answered a runtime without credentials.
         let is_public = facts.view == ClientView::BeforeChallenge;
-        let may_be_public = facts.has_public_record
-            || !facts.has_account()
-            || !(facts.is_known_private || granted.was_linked);
-        if !(self.shared.initialized() || facts.resolves_name && may_be_public) {
+        if !(self.shared.initialized() || facts.grant_may_be_public(granted.was_linked)) {
             return (Resolved::Private(granted), ResolutionReason::GrantedPrivate);
         }
         let (resolver, answer) = (
@@ -123,35 +114,32 @@ impl ResolveCall<'_> {
         // The public record must not bring back the previous image, if anonymous clients get the same as this one.
         if let ResolveTarget::Manifest(Reference::Tag(tag)) = self.target
             && answer.failure().is_some()
-            && (is_public || facts.is_same_for_all && facts.has_public_record)
+            && facts.grant_is_for_all()
         {
             resolver.keep_named(self.repository, tag, digest, self.began_ms);
         }
-        let error = match (public, answer) {
-            (Some(found), _) => {
-                self.outdate_private_record(&found).await;
-                let reason = if is_public {
-                    ResolutionReason::Public
-                } else {
-                    ResolutionReason::GrantedPublic
-                };
-                return (
-                    Resolved::Public(PublicContent {
-                        stale: false,
-                        ..found
-                    }),
-                    reason,
-                );
-            }
-            (None, _) if !is_public => {
-                granted.hides_public =
-                    matches!(answer, LookupAnswer::Found(_)) && !facts.is_same_for_all;
-                return (Resolved::Private(granted), ResolutionReason::GrantedPrivate);
-            }
-            (None, LookupAnswer::Unavailable(failure)) => {
-                ResolveError::Unavailable(failure.clone())
-            }
-            (None, _) => ResolveError::NotPublic,
+        if let Some(found) = public {
+            self.outdate_private_record(&found).await;
+            let reason = if is_public {
+                ResolutionReason::Public
+            } else {
+                ResolutionReason::GrantedPublic
+            };
+            return (
+                Resolved::Public(PublicContent {
+                    stale: false,
+                    ..found
+                }),
+                reason,
+            );
+        }
+        if let WithoutPublicCopy::Private { hides_public } = facts.without_public_copy(answer) {
+            granted.hides_public = hides_public;
+            return (Resolved::Private(granted), ResolutionReason::GrantedPrivate);
+        }
+        let error = match answer {
+            LookupAnswer::Unavailable(failure) => ResolveError::Unavailable(failure.clone()),
+            _ => ResolveError::NotPublic,
         };
         (
             Resolved::Failed(error),
@@ -162,16 +150,14 @@ impl ResolveCall<'_> {
     async fn refused(&self, refusal: UpstreamRefusal) -> Result<Decision, RegistryFailure> {
         let (resolver, facts, sent) = (&self.service.0.resolver, &self.facts, self.sent.get());
         let request = sent.cloned().unwrap_or_else(|| self.access_request(None));
-        // A runtime without credentials meets a demand for a password at each pull.
-        let is_challenge =
-            facts.view == ClientView::BeforeChallenge && refusal.status == StatusCode::UNAUTHORIZED;
-        // Clients ask for missing digests, and the probe's delay must not show which of them this node knows.
-        // No verdict lets an earlier grant outlast a 403.
         let is_held = self.is_listed()
-            || refusal.is_not_found() && !self.is_tag()
-            || !is_challenge
-                && (facts.has_private_record && refusal.status != StatusCode::FORBIDDEN
-                    || resolver.may_be_held(self.repository, self.target).await);
+            || match facts.doubt_of(&refusal, self.is_tag()) {
+                RefusalDoubt::Always => true,
+                RefusalDoubt::IfHeldAsPublic => {
+                    resolver.may_be_held(self.repository, self.target).await
+                }
+                RefusalDoubt::Never => false,
+            };
         let judgement = self.judge(&refusal, is_held).await;
         // A registry that refuses this node's address still works, and so may one under `assume_down`. It means its refusal.
         let is_meant = match &judgement {
@@ -198,22 +184,15 @@ impl ResolveCall<'_> {
         // The refusal may be for anonymous clients too. The look-up then withdraws the public record.
         let may_be_kept = refusal.is_not_found() && !self.upstream.keep_removed().is_zero();
         if self.shared.initialized() || facts.has_public_record || may_be_kept {
-            match self.anonymous(LookupPurpose::Recheck).await {
-                LookupAnswer::Removed(_) if may_be_kept => {
-                    return self.anonymous_answer(None).await;
-                }
-                // The operator's account may have expired.
-                LookupAnswer::Found(_) if facts.view == ClientView::Operator => {
-                    return self.anonymous_answer(None).await;
-                }
-                LookupAnswer::Found(_) | LookupAnswer::Unavailable(_)
-                    if withdraws && (!facts.has_account() || facts.is_same_for_all) =>
-                {
+            let anonymous = self.anonymous(LookupPurpose::Recheck).await;
+            match facts.after_refusal(anonymous, may_be_kept, withdraws) {
+                AfterRefusal::ServeAnonymousAnswer => return self.anonymous_answer(None).await,
+                AfterRefusal::WithdrawPublicRecord => {
                     resolver
                         .withdraw_unless_sent(self.repository, self.target, self.began_at)
-                        .await
+                        .await;
                 }
-                _ => {}
+                AfterRefusal::PassOn => {}
             }
         }
         let refusal = match request.credential() {

@@ -131,7 +131,9 @@ impl From<ResolveError> for PreheatError {
             }
             ResolveError::Refused(_) if error.is_about_credentials() => Self::Denied,
             ResolveError::Refused(refusal) => Self::RefusedImage(refusal.status),
-            ResolveError::AccessUnknown(Some(cause)) => Self::Unavailable(cause.to_string()),
+            ResolveError::AccessUnknown(Some(cause)) | ResolveError::Withheld { cause, .. } => {
+                Self::Unavailable(cause.to_string())
+            }
             ResolveError::Undescribed | ResolveError::AccessUnknown(None) => {
                 Self::Unavailable("the registry does not describe the image".to_owned())
             }

@@ -31,6 +31,7 @@ use crate::request::MANIFEST_TYPES;
 use crate::token_request;
 use crate::transport::location;
 use crate::tunnel::tunnel_status;
+use crate::validate::is_web_page;
 
 /// The other manifests are requested unless the first is served within this time.
 const FIRST_MANIFEST_WAIT: Duration = Duration::from_millis(300);
@@ -209,6 +210,9 @@ async fn manifest(
             Err((response, _)) => return response,
         }
         let response = follow(endpoint, request, UpstreamRequestKind::Manifest, &report).await;
+        if matches!(&response, Ok(it) if is_web_page(it.status(), it.headers())) {
+            return ProbeResponse::Failing(FailingCause::WebPage);
+        }
         let reached = response.as_ref().map_or(&url, Response::url).clone();
         match summarize(endpoint, response) {
             (_, Some(named)) if service.is_none() || reached.origin() != url.origin() => {

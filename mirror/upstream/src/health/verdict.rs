@@ -7,7 +7,7 @@
 //! | with `public_registry`, 401 or 403 for all manifests, two of them public | refusing everyone |
 //! | at `/v2/` or the token: no connection, silence, 5xx, or an expired certificate from a trusted CA; 404 for `/v2/` | down |
 //! | 403 for `/v2/` | refusing this node |
-//! | 429, a proxy's own failure, or another TLS error | failing |
+//! | 429, a proxy's own failure, another TLS error, or a web page for a manifest | failing |
 //! | a manifest that is served | healthy |
 //! | no connection, silence or 5xx for the token of each manifest | down, as at the token |
 //! | 5xx or silence for a manifest | down |
@@ -61,6 +61,8 @@ pub enum FailingCause {
     Certificate,
     /// A proxy, a TLS handshake, or this node's own rules for addresses.
     Connection,
+    /// A maintenance page with status 200 stands in for manifests.
+    WebPage,
     /// The probe fails while other requests of this node get through.
     Intermittent,
 }
@@ -158,6 +160,7 @@ impl fmt::Display for RegistryHealth {
             Self::RefusingEveryone => "refuses its public images to everyone",
             Self::RefusingNode => "refuses this node's address with 403",
             Self::Failing(FailingCause::RateLimit) => "limits the rate of requests",
+            Self::Failing(FailingCause::WebPage) => "shows a web page in place of its images",
             Self::Failing(FailingCause::Intermittent) => "fails some requests and answers others",
             Self::Failing(FailingCause::Certificate) => {
                 "has a certificate that this node does not trust"
