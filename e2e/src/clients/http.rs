@@ -298,7 +298,8 @@ async fn pull_blob(client: &Client, name: &Reference, blob: &TestBlob) -> Result
     Ok(pulled)
 }
 
-async fn read(request: reqwest::RequestBuilder) -> Result<HttpAnswer> {
+/// Sends the request, and receives its whole response.
+pub async fn read(request: reqwest::RequestBuilder) -> Result<HttpAnswer> {
     let response = request.send().await?;
     Ok(HttpAnswer {
         status: response.status().as_u16(),

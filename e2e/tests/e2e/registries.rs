@@ -6,6 +6,7 @@ mod environments;
 mod explained_outages;
 mod gitea;
 mod harbor;
+mod held_tags;
 mod networks;
 mod plain_reads;
 mod quirks;

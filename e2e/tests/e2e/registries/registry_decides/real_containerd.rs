@@ -100,6 +100,52 @@ fn containerd_with_a_paid_account_gets_the_new_image() {
     }
 }
 
+/// The mirror steps aside at an entry for hidden logins, and for a registry that it does not serve.
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn containerd_shows_the_error_of_the_registry_and_not_that_of_the_mirror() {
+    scene::run("decides_containerd_errors", async |scene| {
+        let held = image(1, 64);
+        let registry = registry(|it| it.push_private(PRIVATE, TAG, &held, &["alice"])).await?;
+        registry.state().revoked.extend(REVOKED);
+        let mirror = mirror_of(scene, &registry).await?;
+        let url = mirror.url("registry")?;
+        let containerd = Containerd::start(scene, "containerd", &url).await?;
+        for (name, entry) in [
+            (&*registry.name, "/digests/first"),
+            ("127.0.0.1:31999", "/first"),
+        ] {
+            containerd.fall_back(name, &format!("{url}{entry}"), &registry.url(RUNTIME))?;
+            for (account, tag, cause) in [
+                (None, TAG, "access denied"),
+                (REVOKED, TAG, "access denied"),
+                (ALICE, "v2", "not found"),
+            ] {
+                let password = account.map(password);
+                let (reference, login) = (
+                    format!("{name}/{PRIVATE}:{tag}"),
+                    account.zip(password.as_deref()),
+                );
+                let error = format!("{:?}", containerd.pull_as(&reference, login).await);
+                ensure!(
+                    error.contains(cause),
+                    "{account:?} pulls {reference}: {error}"
+                );
+                ensure!(
+                    cause == "not found" || !error.contains("not found"),
+                    "{error}"
+                );
+            }
+            let reference = format!("{name}/{PRIVATE}:{TAG}");
+            let id = containerd
+                .pull_as(&reference, ALICE.zip(Some(&*password("alice"))))
+                .await?;
+            check_image(&id, &held, &registry)?;
+        }
+        Ok(())
+    });
+}
+
 /// The comparisons are only as good as their client.
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]

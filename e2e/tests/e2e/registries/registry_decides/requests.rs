@@ -6,12 +6,15 @@ use anyhow::{Result, ensure};
 use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
 use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
 use darner_e2e::registry::comparison::registry::{RegistryLogEntry, SimulatedRegistry, describe};
-use darner_e2e::registry::comparison::runtime::{RuntimeStyle, SimulatedRuntime};
-use darner_e2e::registry::comparison::state::Wanted;
+use darner_e2e::registry::comparison::runtime::{HostAnswer, RuntimeStyle, SimulatedRuntime};
+use darner_e2e::registry::comparison::state::{ContentRequest, Wanted};
 use darner_e2e::scene;
 use futures_util::future::try_join_all;
+use http::Method;
 
-use super::{ALICE, PRIVATE, PUBLIC, QUIET, TAG, all_requests, image, pull_image, registry};
+use super::{
+    ALICE, PRIVATE, PUBLIC, QUIET, TAG, all_requests, image, mirror_of, pull_image, registry,
+};
 
 const SHAPES: [NodesShape; 2] = [NodesShape::Lone, NodesShape::WithSeed(1)];
 /// After this long without a response, a node checks a 404 with a request for `/v2/`.
@@ -42,6 +45,31 @@ fn check_cost(
         describe(through)
     );
     Ok(())
+}
+
+/// containerd shows its login at both entries, for the manifest and then for the same digest as a blob.
+#[test]
+fn a_wrong_password_costs_a_pull_one_failed_login() {
+    scene::run("decides_failed_logins", async |scene| {
+        let held = image(1, 64);
+        let registry = registry(|it| it.push_private(PRIVATE, TAG, &held, &["alice"])).await?;
+        registry.state().revoked.extend(ALICE);
+        let mirror = mirror_of(scene, &registry).await?;
+        for wanted in [Wanted::Manifest(held.digest), Wanted::Blob(held.digest)] {
+            let request = ContentRequest::new(Method::HEAD, PRIVATE, wanted);
+            for _entry in 0..2 {
+                let step = SimulatedRuntime::through(&mirror, &registry, ALICE)?
+                    .ask(&request)
+                    .await;
+                ensure!(step.reply.answer == HostAnswer::Refusal(401), "{step}");
+            }
+        }
+        let failed = registry.requests_after(0).into_iter();
+        let failed = failed
+            .filter(|it| it.sender == mirror.name() && it.is_for_token && it.status == Some(401));
+        ensure!(failed.count() == 1, "{}", all_requests(&registry));
+        Ok(())
+    });
 }
 
 #[test]
