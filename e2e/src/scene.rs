@@ -53,6 +53,27 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
     run_admitted(&ScenePermit::acquire(), name, limit, test)
 }
 
+/// As [`run`], with a scene for each of the `cases`. They run side by side, which suits scenes that mostly wait.
+///
+/// # Panics
+/// As [`run`].
+pub fn run_each<C: Send>(
+    name: &str,
+    cases: impl IntoIterator<Item = C>,
+    test: impl AsyncFn(&Scene, C) -> Result<()> + Sync,
+) {
+    std::thread::scope(|scope| {
+        for (number, case) in cases.into_iter().enumerate() {
+            let test = &test;
+            scope.spawn(move || {
+                run(&format!("{name}_{number}"), async |scene| {
+                    test(scene, case).await
+                })
+            });
+        }
+    });
+}
+
 /// As [`run`], while no other scene runs. For a scene that keeps all CPUs busy.
 ///
 /// # Panics

@@ -118,6 +118,7 @@ impl MockResponse {
         match fault {
             // The range is removed from the request.
             None | Some(InjectedFault::IgnoreRange) => self,
+            Some(InjectedFault::Status(200)) => Self::typed(200, "text/html", "<h1>Back soon</h1>"),
             Some(InjectedFault::Status(status)) => Self::refusal(status),
             Some(InjectedFault::Limited(seconds)) => {
                 Self::refusal(429).with("retry-after", seconds.to_string())

@@ -49,9 +49,15 @@ async fn check_is_hidden(pod: &TestClient, image: &TestImage) -> Result<()> {
     ];
     for path in blobs.chain(others) {
         let path = format!("{}/{path}", image.repository);
+        // For a manifest, containerd would show a 404 in place of the registry's own error.
+        let status = if path.contains("/manifests/") {
+            503
+        } else {
+            404
+        };
         for answer in [pod.head(&path).await?, pod.get(&path).await?] {
             ensure!(
-                answer.status == 404 && answer.header("www-authenticate").is_err(),
+                answer.status == status && answer.header("www-authenticate").is_err(),
                 "{path}: {}",
                 answer.describe()
             );

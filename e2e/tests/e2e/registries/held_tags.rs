@@ -98,30 +98,28 @@ fn a_brief_failure_after_a_push_gives_the_new_image() {
 #[test]
 fn only_the_first_pull_of_each_outage_waits() {
     // With 200, the registry shows a maintenance page.
-    for status in [503, 200] {
-        scene::run(&format!("held_outage_{status}"), async |scene| {
-            let holder = Holder::start(scene, |it| it).await?;
-            holder.fail(status);
-            for waits in [true, false] {
-                let began = Instant::now();
-                check_is(&holder.resolve("", CONTAINERD).await?, &holder.old)?;
-                ensure!(
-                    (began.elapsed() >= OUTAGE_AFTER) == waits,
-                    "{:?}",
-                    began.elapsed()
-                );
-            }
-            // No pull tells the mirror that the outage is over.
-            holder.upstream.clear_rules();
-            wait::until("a healthy mirror", async || {
-                let (_, text) = holder.up.admin("/readyz").await.ok()?;
-                (!text.contains(NAME)).then_some(())
-            })
-            .await?;
-            let new = push(&holder.content, "new");
-            check_is(&holder.resolve_in_brief_failure(503).await?, &new)
-        });
-    }
+    scene::run_each("held_outage", [503, 200], async |scene, status| {
+        let holder = Holder::start(scene, |it| it).await?;
+        holder.fail(status);
+        for waits in [true, false] {
+            let began = Instant::now();
+            check_is(&holder.resolve("", CONTAINERD).await?, &holder.old)?;
+            ensure!(
+                (began.elapsed() >= OUTAGE_AFTER) == waits,
+                "{:?}",
+                began.elapsed()
+            );
+        }
+        // No pull tells the mirror that the outage is over.
+        holder.upstream.clear_rules();
+        wait::until("a healthy mirror", async || {
+            let (_, text) = holder.up.admin("/readyz").await.ok()?;
+            (!text.contains(NAME)).then_some(())
+        })
+        .await?;
+        let new = push(&holder.content, "new");
+        check_is(&holder.resolve_in_brief_failure(503).await?, &new)
+    });
 }
 
 #[test]

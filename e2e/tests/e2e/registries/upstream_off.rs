@@ -114,13 +114,17 @@ fn mirrors_without_seeds_share_their_tags_behind_a_maintenance_page() {
         let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(4)).await?;
         let images = &upstream.images;
         let images = [&images.tiny, &images.small, &images.multi];
-        for mirror in &cluster.mirrors {
+        let pull_all = async |mirror| {
             for image in images {
                 TestClient::new(mirror, NAME)?.pull(image).await?;
             }
-            upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(200)));
-        }
-        Ok(())
+            anyhow::Ok(())
+        };
+        pull_all(&cluster.mirrors[0]).await?;
+        upstream.rule(InjectionRule::new("/v2/", InjectedFault::Status(200)));
+        try_join_all(cluster.mirrors[1..].iter().map(pull_all))
+            .await
+            .map(drop)
     });
 }
 

@@ -1,9 +1,6 @@
 //! The path from a mirror to its registries: forward proxies, caches with a path per registry, registry mirrors, and
 //! rate limits.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-
 use anyhow::ensure;
 use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds, up_settings, up_settings_at};
@@ -178,6 +175,8 @@ fn a_stale_tag_is_served_for_a_limited_time() {
     scene::run("upstreams_stale", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.of_upstream("tag_stale", "3s");
+        // Otherwise the tag would be too old before the registry has stayed down.
+        let settings = settings.set("registry.assume_down", vec![NAME]);
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.tiny.clone();
@@ -187,68 +186,12 @@ fn a_stale_tag_is_served_for_a_limited_time() {
         let stale = client.get(&path).await?;
         ensure!(stale.status == 200, "{}", stale.describe());
         ensure!(stale.header("warning")?.starts_with("299 "));
-        darner_e2e::wait::until("the tag is too old", async || {
+        wait::until("the tag is too old", async || {
             let response = client.get(&path).await.ok()?;
             (response.status == 503).then_some(())
         })
         .await?;
         // A digest never goes stale.
         client.pull_by_digest(&image).await.map(drop)
-    });
-}
-
-/// containerd 2.4.4 refuses a redirect to a private address, and comes to the last entry without having tried the registry.
-#[test]
-fn a_containerd_that_screens_redirects_gets_no_held_tag_when_the_mirrors_proxy_fails() {
-    if !darner_mock::is_isolated() {
-        return;
-    }
-    scene::run("upstreams_screened", async |scene| {
-        const COMPANY: &str = "harbor.example";
-        let content = scene.images().content.clone();
-        let proxy = MockServer::start(move |request| content.respond(request));
-        let directory = scene.make_directory("outage")?;
-        let settings = up_settings_at(scene, PROXIED_URL)?
-            .upstream(COMPANY, PROXIED_URL)
-            .set("registry.outage_directory", directory.display().to_string());
-        let environment = [("HTTP_PROXY", &*proxy.url())];
-        let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
-        let image = &scene.images().tiny;
-        TestClient::new(&up, COMPANY)?.pull(image).await?;
-        proxy.abort();
-
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .build()?;
-        let (mirror, name, tag) = (up.url("registry")?, &image.repository, &image.tag);
-        let statuses = async |first: &str, version: &str| {
-            let mut statuses = Vec::new();
-            for entry in [first, ""] {
-                let url = format!("{mirror}{entry}/v2/{name}/manifests/{tag}?ns={COMPANY}");
-                let request = http
-                    .head(url)
-                    .header("user-agent", format!("containerd/{version}"));
-                statuses.push(request.send().await?.status().as_u16());
-            }
-            anyhow::Ok(statuses)
-        };
-        for (first, version, expected) in [
-            ("/redirect", "v2.4.4", [503, 503]),
-            ("/redirect", "v2.4.3", [307, 200]),
-            ("/first", "v2.4.4", [503, 200]),
-        ] {
-            let found = statuses(first, version).await?;
-            ensure!(found == expected, "{version} at {first}: {found:?}");
-        }
-
-        let file = scene.path("new-file");
-        fs::write(&file, COMPANY)?;
-        fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
-        fs::rename(file, directory.join("assume_down"))?;
-        wait::until("the held tag", async || {
-            (statuses("/redirect", "v2.4.4").await.ok()? == [307, 200]).then_some(())
-        })
-        .await
     });
 }

@@ -20,8 +20,10 @@ fn a_held_public_image_is_served_with_a_warning() {
     let situations = OUTAGES
         .into_iter()
         .flat_map(|outage| [(outage, None), (outage, ALICE)]);
-    for (number, (outage, account)) in situations.enumerate() {
-        scene::run(&format!("decides_outage_{number}"), async |scene| {
+    scene::run_each(
+        "decides_outage",
+        situations,
+        async |scene, (outage, account)| {
             let held = image(1, 64);
             let registry = registry(|state| state.push_public(PUBLIC, TAG, &held)).await?;
             let mut mirror = mirror_of(scene, &registry).await?;
@@ -44,34 +46,32 @@ fn a_held_public_image_is_served_with_a_warning() {
                 );
             }
             Ok(())
-        });
-    }
+        },
+    );
 }
 
 #[test]
 fn a_name_that_has_shown_credentials_another_digest_is_not_served() {
-    for (number, outage) in OUTAGES.into_iter().enumerate() {
-        scene::run(&format!("decides_outage_virtual_{number}"), async |scene| {
-            let (private, public) = (image(1, 64), image(2, 64));
-            let registry = registry(|state| fill_virtual(state, &private, Some(&public))).await?;
-            let mut mirror = mirror_of(scene, &registry).await?;
-            for (account, image) in [(None, &public), (ALICE, &private), (None, &public)] {
-                pull_image(&mirror, &registry, account, VIRTUAL, image).await?;
+    scene::run_each("decides_outage_virtual", OUTAGES, async |scene, outage| {
+        let (private, public) = (image(1, 64), image(2, 64));
+        let registry = registry(|state| fill_virtual(state, &private, Some(&public))).await?;
+        let mut mirror = mirror_of(scene, &registry).await?;
+        for (account, image) in [(None, &public), (ALICE, &private), (None, &public)] {
+            pull_image(&mirror, &registry, account, VIRTUAL, image).await?;
+        }
+        registry.state().outage = Some(outage);
+        for has_restarted in [false, true] {
+            if has_restarted {
+                mirror.stop().await?;
+                mirror.restart().await?;
             }
-            registry.state().outage = Some(outage);
-            for has_restarted in [false, true] {
-                if has_restarted {
-                    mirror.stop().await?;
-                    mirror.restart().await?;
-                }
-                let pulled = pull(&mirror, &registry, ALICE, VIRTUAL).await?;
-                ensure!(
-                    pulled.steps[0].digest() != Some(public.digest),
-                    "alice gets the public image in {outage:?} (restarted: {has_restarted}):\n{pulled}{}",
-                    all_requests(&registry)
-                );
-            }
-            Ok(())
-        });
-    }
+            let pulled = pull(&mirror, &registry, ALICE, VIRTUAL).await?;
+            ensure!(
+                pulled.steps[0].digest() != Some(public.digest),
+                "alice gets the public image in {outage:?} (restarted: {has_restarted}):\n{pulled}{}",
+                all_requests(&registry)
+            );
+        }
+        Ok(())
+    });
 }
