@@ -3,7 +3,8 @@
 use http::Method;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InjectedFault { With 200, it is a maintenance page.
+pub enum InjectedFault {
+    /// With 200, it is a maintenance page.
     Status(u16),
     /// Answers with 429 and a `Retry-After` of this many seconds.
     Limited(u64),
