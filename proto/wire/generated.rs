@@ -3009,6 +3009,17 @@ pub struct OutageReport {
     pub answers_claims: bool,
     #[prost(string, repeated, tag = "8")]
     pub assume_down: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "9")]
+    pub runtime_covers: ::prost::alloc::vec::Vec<RegistryCover>,
+}
+/// `proto/src/outage/runtimes.rs` describes it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegistryCover {
+    /// Empty for all registries without an entry.
+    #[prost(string, tag = "1")]
+    pub registry: ::prost::alloc::string::String,
+    #[prost(enumeration = "RuntimeCover", tag = "2")]
+    pub cover: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepositoryStanding {
@@ -3090,6 +3101,44 @@ pub struct PlatformStanding {
     pub open: ::prost::bytes::Bytes,
     #[prost(string, tag = "5")]
     pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RuntimeCover {
+    HeldTags = 0,
+    Unknown = 1,
+    NeedsDirectory = 2,
+    NeedsFlag = 3,
+    OwnLogin = 4,
+    Bypassed = 5,
+}
+impl RuntimeCover {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::HeldTags => "RUNTIME_COVER_HELD_TAGS",
+            Self::Unknown => "RUNTIME_COVER_UNKNOWN",
+            Self::NeedsDirectory => "RUNTIME_COVER_NEEDS_DIRECTORY",
+            Self::NeedsFlag => "RUNTIME_COVER_NEEDS_FLAG",
+            Self::OwnLogin => "RUNTIME_COVER_OWN_LOGIN",
+            Self::Bypassed => "RUNTIME_COVER_BYPASSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RUNTIME_COVER_HELD_TAGS" => Some(Self::HeldTags),
+            "RUNTIME_COVER_UNKNOWN" => Some(Self::Unknown),
+            "RUNTIME_COVER_NEEDS_DIRECTORY" => Some(Self::NeedsDirectory),
+            "RUNTIME_COVER_NEEDS_FLAG" => Some(Self::NeedsFlag),
+            "RUNTIME_COVER_OWN_LOGIN" => Some(Self::OwnLogin),
+            "RUNTIME_COVER_BYPASSED" => Some(Self::Bypassed),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -203,6 +203,7 @@ impl OutageReport {
         let mut added = Self {
             open_in_outage: now.open_in_outage.clone(),
             assume_down: now.assume_down.clone(),
+            runtime_covers: now.runtime_covers.clone(),
             unnamed: room.take_added(&self.unnamed, &now.unnamed),
             repositories: Vec::new(),
             ..*now

@@ -1,12 +1,15 @@
 //! Chooses the image of a tag after the registry has failed, for public and private tags and for the forecast. Pure; times are
 //! Unix milliseconds.
 //!
-//! A tag cannot be verified, so one node can withhold it but cannot choose its image:
+//! A tag cannot be verified, so one node can withhold a public tag but cannot choose its image:
 //!
 //! 1. A digest is *vouched for* by this node's own record, by a seed's, or by those of two other nodes, with the older of their
 //!    two times. The newest such digest is chosen.
-//! 2. If no digest is vouched for, [`TagTrust::takes_one_word`] lets the newest record of any node count.
-//! 3. The pull fails if any node has a newer withdrawal, or a newer record of another digest.
+//! 2. No owner confirms a private record. So with [`TagTrust::takes_one_word`] the newest one is chosen, whichever node has it,
+//!    unless a public record is vouched for.
+//! 3. If no digest is vouched for, that setting lets the newest record of any node count. A record that the registry has not
+//!    [confirmed](RecordWeight::Unvouched) counts only if all records agree.
+//! 4. The pull fails if any node has a newer withdrawal, or a newer record of another digest.
 
 use std::cmp::Reverse;
 
@@ -28,7 +31,7 @@ pub enum TagClaim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClaimedRecord {
     pub digest: Digest,
-    /// 0 for a name that only containerd has.
+    /// 0 for a name that only containerd has, if the time of its pull is not known.
     pub pulled_ms: u64,
     /// When the registry last had the tag and the digest, for a pull or for a renewal.
     pub seen_ms: u64,
@@ -44,7 +47,7 @@ pub enum RecordWeight {
     Vouching,
     /// The node has taken it on one node's word, or from containerd's names.
     Unvouched,
-    /// It is past `tag_stale`, or its image is withdrawn. It only keeps older records from being served.
+    /// It is past `tag_stale`, its image is withdrawn, or it is private and not listed. It only keeps older records from being served.
     Expired,
 }
 
@@ -96,8 +99,11 @@ impl TagClaim {
         }
     }
 
+    /// Nothing renews a private name from containerd, so any withdrawal outranks it.
     fn withdraws(&self, record: &ClaimedRecord) -> bool {
-        matches!(*self, Self::Withdrawal { at_ms, is_private } if is_private == record.is_private && at_ms >= record.seen_ms)
+        let is_private_name = record.is_private && record.weight == RecordWeight::Unvouched;
+        matches!(*self, Self::Withdrawal { at_ms, is_private }
+            if is_private == record.is_private && (at_ms >= record.seen_ms || is_private_name))
     }
 }
 
@@ -133,25 +139,25 @@ pub fn choose_tag(
     let standing = Vec::from_iter(
         servable().filter(|(_, record)| !claims.iter().any(|it| it.1.withdraws(record))),
     );
-    let of_one_node = standing.iter().map(|it| ClaimedRecord {
-        weight: RecordWeight::Unvouched,
-        ..it.1
-    });
-    let vouched = || standing.iter().filter_map(|it| vouched(it, &standing));
-    let chosen = match (newest(vouched()), newest(of_one_node)) {
-        (Some(newest), _) => {
+    let mut counted = Vec::from_iter(standing.iter().filter_map(|it| vouched(it, &standing)));
+    if trust.takes_one_word && counted.iter().all(|it| it.is_private) {
+        counted.extend(newest(confirmed(&standing)).filter(|it| it.is_private));
+    }
+    let chosen = match newest(counted.iter().copied()) {
+        Some(newest) => {
             // A former owner may have the latest pull, and none of the renewals since.
-            let same = vouched()
+            let same = counted
+                .iter()
                 .filter(|it| (it.digest, it.is_private) == (newest.digest, newest.is_private));
             ClaimedRecord {
                 seen_ms: same.fold(0, |latest, it| it.seen_ms.max(latest)),
                 ..newest
             }
         }
-        (None, Some(record)) if trust.takes_one_word => record,
-        (None, Some(_)) => return Err(TagGap::Unvouched),
-        (None, None) if servable().next().is_some() => return Err(TagGap::Withdrawn),
-        (None, None) => return Err(TagGap::Unknown),
+        None if servable().next().is_none() => return Err(TagGap::Unknown),
+        None if standing.is_empty() => return Err(TagGap::Withdrawn),
+        None if trust.takes_one_word => on_one_word(&standing).ok_or(TagGap::Superseded)?,
+        None => return Err(TagGap::Unvouched),
     };
     if records().any(|(_, it)| it.digest != chosen.digest && it.pulled_ms >= chosen.pulled_ms) {
         return Err(TagGap::Superseded);
@@ -184,6 +190,22 @@ fn vouched(
         pulled_ms: second_newest(|it| it.pulled_ms)?,
         seen_ms: second_newest(|it| it.seen_ms)?,
         ..record
+    })
+}
+
+/// The records that the registry has given to their own nodes.
+fn confirmed(all: &[(ClaimSource, ClaimedRecord)]) -> impl Iterator<Item = ClaimedRecord> {
+    let records = all.iter().map(|it| it.1);
+    records.filter(|it| it.weight == RecordWeight::Vouching)
+}
+
+/// `None` if the records name different images, and the registry has confirmed none of them.
+fn on_one_word(all: &[(ClaimSource, ClaimedRecord)]) -> Option<ClaimedRecord> {
+    let records = || all.iter().map(|it| it.1);
+    let unanimous = newest(records()).filter(|one| records().all(|it| it.digest == one.digest));
+    Some(ClaimedRecord {
+        weight: RecordWeight::Unvouched,
+        ..unanimous.or_else(|| newest(confirmed(all)))?
     })
 }
 
@@ -311,6 +333,53 @@ mod tests {
         assert!(choose_tag(&[(Own, named(1)), (Mirror, named(1))], LISTED).is_ok());
         let differing = [(Own, named(1)), (Mirror, named(2))];
         assert_eq!(choose_tag(&differing, LISTED), Err(TagGap::Superseded));
+    }
+
+    #[test]
+    fn the_newest_private_record_of_a_listed_repository_wins() {
+        let private = |number, at| changed(record(number, at), |it| it.is_private = true);
+        for older in [vec![Own], vec![Seed], vec![Mirror], vec![Mirror, Mirror]] {
+            let mut claims = Vec::from_iter(older.into_iter().map(|it| (it, private(1, 5))));
+            claims.push((Mirror, private(2, 6)));
+            let chosen = choose_tag(&claims, LISTED).map(TagClaim::Record);
+            assert_eq!(chosen, Ok(private(2, 6)), "{claims:?}");
+        }
+        let turned_public = [(Mirror, private(1, 5)), (Mirror, record(2, 6))];
+        assert!(choose_tag(&turned_public, LISTED).is_ok_and(|it| it.digest == image(2)));
+        let of_public_tag = [(Seed, record(1, 5)), (Mirror, private(2, 6))];
+        assert_eq!(choose_tag(&of_public_tag, LISTED), Err(TagGap::Superseded));
+    }
+
+    #[test]
+    fn a_name_in_containerd_blocks_older_records_and_does_not_win() {
+        for is_private in [false, true] {
+            let of = |weight, number, at| {
+                changed(record(number, at), |it| {
+                    (it.weight, it.is_private) = (weight, is_private);
+                })
+            };
+            let named = |number, at| of(RecordWeight::Unvouched, number, at);
+            let pulled = |number, at| of(RecordWeight::Vouching, number, at);
+            for (other, expected) in [
+                ((Own, pulled(1, 5)), Err(TagGap::Superseded)),
+                ((Mirror, pulled(1, 5)), Err(TagGap::Superseded)),
+                ((Mirror, named(1, 5)), Err(TagGap::Superseded)),
+                ((Mirror, pulled(2, 5)), Ok(image(2))),
+                ((Mirror, pulled(3, 7)), Ok(image(3))),
+            ] {
+                let chosen = choose_tag(&[(Mirror, named(2, 6)), other], LISTED);
+                assert_eq!(chosen.map(|it| it.digest), expected, "{other:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn any_withdrawal_outranks_a_private_name_in_containerd() {
+        let named = changed(record(1, 5), |it| {
+            (it.weight, it.is_private) = (RecordWeight::Unvouched, true);
+        });
+        let claims = [(Own, named), (Mirror, withdrawal(0, true))];
+        assert_eq!(choose_tag(&claims, LISTED), Err(TagGap::Withdrawn));
     }
 
     fn any_claim() -> impl Strategy<Value = TagClaim> {

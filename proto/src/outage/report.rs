@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::runtimes::RuntimeCovers;
 use super::scope::{MAX_PATTERNS, RepositoryPattern};
 use crate::digest::Digest;
 use crate::holdings::{HeldBlobMask, MAX_BLOBS, MAX_RUNTIME_IMAGES};
@@ -33,6 +34,7 @@ pub struct OutageReport {
     pub has_gossip: bool,
     /// The node tells other nodes its [claims](super::claims). False for version 0.6.0.
     pub answers_claims: bool,
+    pub runtime_covers: RuntimeCovers,
 }
 
 /// Which rules give out a repository's images. One repository may have several kinds.
@@ -69,7 +71,7 @@ pub struct RepositoryStanding {
 pub struct TagStanding {
     pub tag: Tag,
     pub digest: Digest,
-    /// 0 for a name that only containerd has.
+    /// 0 for a name that only containerd has, if the time of its pull is not known.
     pub confirmed_ms: u64,
     /// When the registry last confirmed the record without a pull.
     pub renewed_ms: u64,
@@ -180,6 +182,7 @@ impl From<&OutageReport> for wire::OutageReport {
             truncated: report.is_truncated,
             takes_tags_from_mirrors: report.takes_tags_from_mirrors,
             gossip: report.has_gossip,
+            runtime_covers: report.runtime_covers.to_wire(),
             answers_claims: report.answers_claims,
         }
     }
@@ -202,6 +205,7 @@ impl TryFrom<wire::OutageReport> for OutageReport {
             is_truncated: report.truncated,
             takes_tags_from_mirrors: report.takes_tags_from_mirrors,
             has_gossip: report.gossip,
+            runtime_covers: RuntimeCovers::from_wire(&report.runtime_covers)?,
             answers_claims: report.answers_claims,
         })
     }
@@ -357,6 +361,7 @@ mod tests {
 
     use super::*;
     use crate::oci::ImageName;
+    use crate::outage::runtimes::RuntimeCover;
 
     fn standing(name: &str, kind: StandingKind, tags: usize) -> RepositoryStanding {
         let (name, digest) = (name.parse::<ImageName>().unwrap(), Digest::sha256(b"a"));
@@ -428,6 +433,7 @@ mod tests {
                 takes_tags_from_mirrors: true,
                 has_gossip: true,
                 answers_claims: true,
+                runtime_covers: RuntimeCovers::for_all(RuntimeCover::NeedsFlag),
                 assume_down: vec!["r.test".parse().unwrap()],
             };
             let mut bytes = wire::OutageReport::from(&report).encode_to_vec();

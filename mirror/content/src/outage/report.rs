@@ -15,6 +15,7 @@ use darner_proto::outage::report::{
     ImageStanding, MAX_REPORT_BYTES, OutageReport, PlatformStanding, RepositoryStanding,
     StandingKind, TagStanding,
 };
+use darner_proto::outage::runtimes::RuntimeCovers;
 use darner_proto::peer::ResolveTarget;
 
 use super::RuntimeView;
@@ -100,6 +101,7 @@ impl ContentService {
             unnamed: scan.unnamed(&repositories),
             repositories,
             is_truncated: false,
+            runtime_covers: RuntimeCovers::default(),
             takes_tags_from_mirrors: !self.0.resolver.takes_tags_only_from_seeds(),
         };
         report.fit(MAX_REPORT_BYTES);
