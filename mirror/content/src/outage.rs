@@ -18,6 +18,7 @@
 //! | [`base_layers`] | links the layers that a runtime does not request |
 //! | [`keys`], [`announce`] | how holders are found without telling schedulers a name |
 //! | [`runtime_view`] | what containerd has, and under which names |
+//! | [`runtime_tags`] | its public tags that were pulled past the mirror |
 //! | [`report`] | what the manager needs for `darner images --outage` |
 
 mod announce;
@@ -28,6 +29,7 @@ mod keys;
 mod periods;
 mod received;
 mod report;
+mod runtime_tags;
 mod runtime_view;
 mod search;
 
@@ -55,7 +57,7 @@ use crate::ContentService;
 pub use announce::OutageChanges;
 
 pub(crate) use received::GivenBlob;
-pub use runtime_view::RuntimeView;
+pub use runtime_view::{RuntimeImage, RuntimeView};
 pub(crate) use search::{ListedSearch, OpenedContent};
 
 /// The settings and the state of this node. Clones share them.

@@ -18,6 +18,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use darner_mirror_content::ContentService;
+use darner_mirror_content::outage::RuntimeImage;
 use darner_mirror_content::proofs::excerpts::ProofFailure;
 use darner_mirror_resolve::names::{
     LearnImageOutcome, MAX_MANIFEST, RENEWAL_INTERVAL, Resolver, RuntimeManifest, links,
@@ -25,7 +26,6 @@ use darner_mirror_resolve::names::{
 use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
-use darner_proto::oci::ImageName;
 use darner_proto::peer::ResolveTarget;
 use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
@@ -52,7 +52,7 @@ const RETRY_BACKOFF: Pauses = Pauses::new(Duration::from_secs(60), Duration::fro
 #[derive(Debug)]
 pub(crate) struct RuntimeImageList {
     labels: HashSet<(Digest, Repository)>,
-    names: Vec<(Digest, ImageName)>,
+    names: Vec<RuntimeImage>,
     folder: PathBuf,
     confirmed: Arc<Notify>,
     not_public: Arc<Mutex<HashSet<Repository>>>,
@@ -103,6 +103,7 @@ impl RuntimeImageList {
     /// A refusal may be that of an outage, and a repository may turn public. Both are rare, so refused images are asked about
     /// again after ever longer times.
     async fn ask_about_all(&self) {
+        self.service.keep_runtime_tags(&self.names, &[]).await;
         let mut refused = Vec::from_iter(self.labels.iter().cloned());
         // All nodes then ask for the same image of a repository first, and a seed's one request serves them all.
         refused.sort();
@@ -114,6 +115,7 @@ impl RuntimeImageList {
                 labels = self
                     .learn_manifests(labels, &mut refused, &mut private)
                     .await;
+                self.service.keep_runtime_tags(&names, &labels).await;
                 // A name is asked about only once its image is known to be public.
                 let unanswered = self.learn_names(&names).await;
                 if labels.is_empty() {
@@ -256,19 +258,24 @@ impl RuntimeImageList {
     }
 
     /// Returns those that got no answer.
-    async fn learn_names(&self, names: &[(Digest, ImageName)]) -> Vec<(Digest, ImageName)> {
+    async fn learn_names(&self, names: &[RuntimeImage]) -> Vec<RuntimeImage> {
         let mut unanswered = Vec::new();
-        for (digest, name) in names {
+        for image @ RuntimeImage { digest, name, .. } in names {
             let Some(manifest) = self.manifest(*digest, &name.repository).await else {
                 continue;
             };
             match self
                 .resolver
-                .learn_name(&name.repository, &name.reference, &manifest)
+                .learn_name(
+                    &name.repository,
+                    &name.reference,
+                    &manifest,
+                    image.pulled_ms,
+                )
                 .await
             {
                 LearnImageOutcome::Known => continue,
-                LearnImageOutcome::Unanswered => unanswered.push((*digest, name.clone())),
+                LearnImageOutcome::Unanswered => unanswered.push(image.clone()),
                 LearnImageOutcome::NotPublic | LearnImageOutcome::Private => {}
                 LearnImageOutcome::Public => self.service.protect_in_cluster(
                     &name.repository,

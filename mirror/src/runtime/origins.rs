@@ -5,10 +5,11 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use darner_mirror_content::outage::RuntimeImage;
 use darner_mirror_store::{ContentStore, Senders};
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::oci::ImageName;
+use darner_service::clock::now_ms;
 
 /// In the data directory: what `darner setup runtime-images` has found in the runtime's labels.
 const LABELS: &str = "runtime-images";
@@ -22,8 +23,7 @@ pub(super) struct RuntimeBlobOrigins {
     labels: HashMap<Digest, Vec<Repository>>,
     /// The labels of the blobs whose labels are all known.
     pub(super) complete_labels: Arc<HashMap<Digest, Vec<Repository>>>,
-    /// The images, each with the digest of its index or manifest.
-    pub(super) names: Vec<(Digest, ImageName)>,
+    pub(super) names: Vec<RuntimeImage>,
 }
 
 impl RuntimeBlobOrigins {
@@ -42,10 +42,11 @@ impl RuntimeBlobOrigins {
         for digest in in_doubt.chain(lines.map(|(digest, _)| digest)) {
             complete.remove(&digest);
         }
+        let names = list.lines().filter_map(|line| name(line, &labels));
         Self {
             complete_labels: Arc::new(complete),
+            names: names.take(MAX_ENTRIES).collect(),
             labels,
-            names: list.lines().filter_map(name).take(MAX_ENTRIES).collect(),
         }
     }
 
@@ -94,9 +95,21 @@ fn read(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
-fn name(line: &str) -> Option<(Digest, ImageName)> {
-    let (digest, name) = line.strip_prefix("image ")?.split_once(' ')?;
-    Some((digest.parse().ok()?, name.parse().ok()?))
+/// Parses `image DIGEST NAME [UNIX_MILLISECONDS]`. An image that was built or imported has no label of its repository, and its
+/// time is not that of a pull. A time in the future would outrank later pulls.
+fn name(line: &str, labels: &HashMap<Digest, Vec<Repository>>) -> Option<RuntimeImage> {
+    let mut words = line.strip_prefix("image ")?.split(' ');
+    let mut image = RuntimeImage {
+        digest: words.next()?.parse().ok()?,
+        name: words.next()?.parse().ok()?,
+        pulled_ms: None,
+    };
+    let labels = labels.get(&image.digest);
+    if labels.is_some_and(|it| it.contains(&image.name.repository)) {
+        let time = words.next().and_then(|it| it.parse().ok());
+        image.pulled_ms = time.filter(|it| *it <= now_ms());
+    }
+    Some(image)
 }
 
 fn label(line: &str) -> Option<(Digest, Repository)> {
@@ -112,6 +125,20 @@ fn label(line: &str) -> Option<(Digest, Repository)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_has_a_time_only_if_the_list_has_that_of_a_past_pull() {
+        let (digest, directory) = (Digest::sha256(b""), tempfile::tempdir().unwrap());
+        let list = format!(
+            "image {digest} r.test/app:pulled 5\nimage {digest} r.test/app:as-in-0.7.0\nimage {digest} r.test/app:ahead {}\n\
+             image {digest} r.test/app:damaged x\nimage {digest} r.test/built:1 5\n{digest} r.test/app\n",
+            u64::MAX
+        );
+        std::fs::write(directory.path().join(LABELS), list).unwrap();
+        let names = RuntimeBlobOrigins::load(directory.path()).names;
+        let times = Vec::from_iter(names.iter().map(|it| it.pulled_ms));
+        assert_eq!(times, [Some(5), None, None, None, None]);
+    }
 
     #[test]
     fn invalid_labels_are_skipped() {

@@ -79,6 +79,15 @@ impl BoltDatabase {
         }))
     }
 
+    /// The value of this key, if it exists and is no bucket.
+    pub(crate) fn value(&self, of: &BoltBucket, name: &str) -> io::Result<Option<Vec<u8>>> {
+        let mut items = self.items(of)?.into_iter();
+        Ok(items.find_map(|(key, item)| match item {
+            BoltItem::Value(value) if key == name.as_bytes() => Some(value),
+            _ => None,
+        }))
+    }
+
     fn collect(&self, id: u64, depth: u32, items: &mut Vec<(Vec<u8>, BoltItem)>) -> io::Result<()> {
         let page = self.page(id)?;
         match number_16(&page, 8)? {
@@ -197,6 +206,7 @@ pub(crate) mod tests {
         for (index, (key, node)) in items.iter().enumerate() {
             let (is_bucket, value) = match node {
                 BoltTestNode::Value(value) => (0, value.as_bytes().to_vec()),
+                BoltTestNode::Bytes(value) => (0, value.to_vec()),
                 BoltTestNode::Bucket(items) => (1, [vec![0; 16], leaf(0, items)].concat()),
             };
             let offset = (items.len() - index) * ELEMENT + content.len();
@@ -211,6 +221,7 @@ pub(crate) mod tests {
     /// A value, or a bucket.
     pub(in super::super) enum BoltTestNode {
         Value(&'static str),
+        Bytes(&'static [u8]),
         Bucket(Vec<(&'static str, BoltTestNode)>),
     }
 

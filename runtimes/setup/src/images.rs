@@ -1,4 +1,5 @@
-//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels, and its images' names.
+//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels, and its images' names
+//! with the times at which they were last set.
 //! The mirror does not read this metadata itself, since it also holds the settings of every container.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,8 @@ use crate::bolt::{BoltBucket, BoltDatabase, BoltItem};
 const SOURCE: &str = "containerd.io/distribution.source.";
 /// The prefix of labels whose value is the digest of a blob that this index or manifest lists.
 const CHILD: &str = "containerd.io/gc.ref.content.";
+/// Go counts seconds from the year 1.
+const GO_SECONDS_UNTIL_1970: u64 = 62_135_596_800;
 /// containerd may write while this reads.
 const MAX_ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -56,6 +59,22 @@ struct BlobLabels {
     sources: Vec<(String, RepositoryName)>,
     has_invalid_source: bool,
     children: Vec<Digest>,
+}
+
+struct ImageRecord {
+    /// That of its index or manifest.
+    digest: Digest,
+    name: ImageName,
+    /// In Unix milliseconds. containerd sets it at the end of each pull.
+    updated_ms: Option<u64>,
+}
+
+impl ImageRecord {
+    fn line(&self) -> String {
+        let time = self.updated_ms.map(|it| format!(" {it}"));
+        let (digest, name, time) = (self.digest, &self.name, time.unwrap_or_default());
+        format!("image {digest} {name}{time}\n")
+    }
 }
 
 impl RuntimeImagesArgs {
@@ -108,11 +127,8 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
         };
         let images = database.bucket(&namespace, "images")?;
         let images = images.map_or(Ok(Vec::new()), |it| names(&database, &it))?;
-        lines.extend(
-            images
-                .iter()
-                .map(|(digest, name)| format!("image {digest} {name}\n")),
-        );
+        lines.extend(images.iter().map(ImageRecord::line));
+        let images = Vec::from_iter(images.into_iter().map(|it| (it.digest, it.name)));
         let mut labels = BTreeMap::new();
         let content = database.bucket(&namespace, "content")?;
         let blobs = match &content {
@@ -132,8 +148,7 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
     Ok(lines)
 }
 
-/// The images, each with the digest of its index or manifest.
-fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<(Digest, ImageName)>> {
+fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<ImageRecord>> {
     let mut found = Vec::new();
     for (name, item) in database.items(images)? {
         // The runtime also names each image by its id.
@@ -143,15 +158,28 @@ fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<(Digest
             continue;
         };
         let target = database.bucket(&image, "target")?;
-        for (key, item) in target.map_or(Ok(Vec::new()), |it| database.items(&it))? {
-            if let (b"digest", BoltItem::Value(digest)) = (&key[..], item)
-                && let Ok(digest) = String::from_utf8_lossy(&digest).parse::<Digest>()
-            {
-                found.push((digest, name.clone()));
-            }
+        let digest = target.map_or(Ok(None), |it| database.value(&it, "digest"))?;
+        if let Some(digest) = digest.and_then(|it| String::from_utf8_lossy(&it).parse().ok()) {
+            let updated = database.value(&image, "updatedat")?;
+            found.push(ImageRecord {
+                digest,
+                name,
+                updated_ms: updated.as_deref().and_then(unix_ms),
+            });
         }
     }
     Ok(found)
+}
+
+/// Parses the result of Go's `Time.MarshalBinary`: a version, the seconds and nanoseconds in UTC, and the time zone.
+fn unix_ms(time: &[u8]) -> Option<u64> {
+    let [1 | 2, rest @ ..] = time else {
+        return None;
+    };
+    let (seconds, rest) = rest.split_first_chunk()?;
+    let seconds = u64::from_be_bytes(*seconds).checked_sub(GO_SECONDS_UNTIL_1970)?;
+    let milliseconds = u32::from_be_bytes(*rest.first_chunk()?) / 1_000_000;
+    seconds.checked_mul(1000)?.checked_add(milliseconds.into())
 }
 
 fn labels_of(database: &BoltDatabase, blob: &BoltBucket) -> io::Result<BlobLabels> {
@@ -247,6 +275,16 @@ mod tests {
     use super::super::bolt::tests::{BoltTestNode, database};
     use super::*;
 
+    /// `time.Unix(1700000000, 123456789).UTC()`
+    const GO_TIME: &[u8] = b"\x01\x00\x00\x00\x0e\xdc\xe5\xe8\x00\x07\x5b\xcd\x15\xff\xff";
+
+    #[test]
+    fn a_damaged_time_is_left_out() {
+        for time in [&GO_TIME[..12], &GO_TIME[1..], &[1; 15], &[]] {
+            assert_eq!(unix_ms(time), None, "{time:?}");
+        }
+    }
+
     #[test]
     fn blobs_are_listed_with_the_repositories_in_their_labels() {
         const DIGEST: &str =
@@ -272,7 +310,10 @@ mod tests {
         ];
         let image = || {
             let target = vec![("digest", BoltTestNode::Value(DIGEST))];
-            BoltTestNode::Bucket(vec![("target", BoltTestNode::Bucket(target))])
+            BoltTestNode::Bucket(vec![
+                ("target", BoltTestNode::Bucket(target)),
+                ("updatedat", BoltTestNode::Bytes(GO_TIME)),
+            ])
         };
         let images = vec![("docker.io/library/a:1", image()), (DIGEST, image())];
         let namespace = vec![
@@ -301,7 +342,7 @@ mod tests {
         assert_eq!(
             images.read().unwrap(),
             format!(
-                "image {DIGEST} docker.io/library/a:1\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
+                "image {DIGEST} docker.io/library/a:1 1700000000123\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
             )
         );
     }

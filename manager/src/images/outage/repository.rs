@@ -197,7 +197,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             .iter()
             .filter(|it| it.node.is_up && is_asked_for(it.kind));
         let withdrawn_ms = |kind| self.withdrawn.get(&(kind, tag)).copied();
-        // In a public repository, an anonymous client's 404 also outranks containerd's names, whose time is 0.
+        // In a public repository, an anonymous client's 404 also outranks containerd's names.
         let of_names = withdrawn_ms(Public).filter(|_| self.is_public).map(|_| 0);
         let withdrawals = [
             (withdrawn_ms(Public).max(self.refused_ms), false),

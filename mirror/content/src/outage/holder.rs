@@ -83,7 +83,7 @@ impl<'a> HolderRules<'a> {
         }
     }
 
-    /// The claims about a private tag. containerd's name counts only without a record from the registry.
+    /// The claims about a private tag. The registry has not confirmed containerd's name, so that vouches for nothing.
     pub(super) fn claims(
         &self,
         repository: &Repository,
@@ -94,7 +94,7 @@ impl<'a> HolderRules<'a> {
             self.private.store(),
             ResolveTarget::Manifest(Reference::Tag(tag.clone())),
         );
-        // What anonymous clients were refused in a public repository is newer than containerd's names, whose time is 0.
+        // What anonymous clients were refused in a public repository outranks containerd's names, and no other record.
         let withdrawn_ms = store
             .withdrawn_at(repository, Some(&target))
             .or(self.objection(repository, &target).map(|_| 0));
@@ -102,36 +102,29 @@ impl<'a> HolderRules<'a> {
             at_ms,
             is_private: true,
         });
-        let named = self
-            .runtime
-            .tag(repository, tag)
-            .filter(|_| self.service.opens_in_outage(repository));
-        let named = named.map(|digest| TagRecord {
-            digest,
-            checked_ms: 0,
+        let named = self.runtime.newer_tag((repository, tag), stored.as_ref());
+        // The public record of the tag has the time of a public image.
+        let named = named.filter(|it| !self.is_public(repository, &it.digest));
+        let vouches = named.is_none() && store.tag_vouches(repository, tag);
+        let record = named.or(stored).map(|record| {
+            let weight = match (self.serves_stale_tags(repository), vouches) {
+                (false, _) => RecordWeight::Expired,
+                (true, false) => RecordWeight::Unvouched,
+                (true, true) => RecordWeight::Vouching,
+            };
+            TagClaim::Record(ClaimedRecord {
+                weight,
+                is_private: true,
+                hides_public: store.tag_hides_public(repository, tag),
+                ..ClaimedRecord::new(record.digest, record.checked_ms)
+            })
         });
-        let record = stored
-            .clone()
-            .filter(|it| it.checked_ms > 0)
-            .or(named)
-            .or(stored)
-            .map(|record| {
-                let weight = match (
-                    self.serves_stale_tags(repository),
-                    store.tag_vouches(repository, tag),
-                ) {
-                    (false, _) => RecordWeight::Expired,
-                    (true, false) => RecordWeight::Unvouched,
-                    (true, true) => RecordWeight::Vouching,
-                };
-                TagClaim::Record(ClaimedRecord {
-                    weight,
-                    is_private: true,
-                    hides_public: store.tag_hides_public(repository, tag),
-                    ..ClaimedRecord::new(record.digest, record.checked_ms)
-                })
-            });
         record.into_iter().chain(withdrawal).collect()
+    }
+
+    fn is_public(&self, repository: &Repository, manifest: &Digest) -> bool {
+        let links = self.public.links_to(manifest);
+        self.public.public_since(repository).is_some() && links.iter().any(|it| it.0 == *repository)
     }
 
     pub(super) fn serves_stale_tags(&self, repository: &Repository) -> bool {

@@ -42,6 +42,8 @@ struct ReportScan<'a> {
 struct KnownNames {
     manifests: BTreeSet<Digest>,
     tags: BTreeMap<Tag, TagRecord>,
+    /// The tags whose records are containerd's.
+    of_runtime: HashSet<Tag>,
     withdrawn: Vec<(Reference, u64)>,
     /// Its position among the most recently used repositories.
     rank: usize,
@@ -140,23 +142,27 @@ impl KnownRepositories {
 impl ReportScan<'_> {
     /// An image of containerd counts as private until the registry has given it to an anonymous request.
     fn add_runtime_names(&self, known: &mut KnownRepositories) {
-        for ((repository, reference), digest) in &self.runtime.names {
+        for ((repository, reference), named) in &self.runtime.names {
             let public = known.0.get(&(StandingKind::Public, repository.clone()));
             let public = public.filter(|_| self.public.public_since(repository).is_some());
             let is_public =
                 |digest: &Digest| public.is_some_and(|it| it.manifests.contains(digest));
-            let Some(digest) = digest.filter(|it| !is_public(it)) else {
+            let Some(digest) = named
+                .as_ref()
+                .map(|it| it.digest)
+                .filter(|it| !is_public(it))
+            else {
                 continue;
             };
             let names = known.of(StandingKind::Private, repository.clone());
             names.manifests.insert(digest);
             if let Reference::Tag(tag) = reference
-                && names.tags.get(tag).is_none_or(|it| it.checked_ms == 0)
+                && let Some(named) = self
+                    .runtime
+                    .newer_tag((repository, tag), names.tags.get(tag))
             {
-                let checked_ms = 0;
-                names
-                    .tags
-                    .insert(tag.clone(), TagRecord { digest, checked_ms });
+                names.tags.insert(tag.clone(), named);
+                names.of_runtime.insert(tag.clone());
             }
         }
     }
@@ -194,7 +200,9 @@ impl ReportScan<'_> {
         let mut roots = self.roots(names.manifests.iter());
         for (tag, record) in &names.tags {
             if referrers_subject(tag).is_none() {
-                standing.tags.push(self.tag(&standing, tag, record));
+                let mut reported = self.tag(&standing, tag, record);
+                reported.vouches &= !names.of_runtime.contains(tag);
+                standing.tags.push(reported);
                 // A tag may name one platform of an index. An owner has the record without the image.
                 roots.extend(
                     names

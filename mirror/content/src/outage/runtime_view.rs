@@ -4,11 +4,22 @@ use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use darner_mirror_store::TagRecord;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::ImageName;
 
 use crate::held_manifest::HeldManifest;
+
+/// One name of an image in containerd.
+#[derive(Debug, Clone)]
+pub struct RuntimeImage {
+    /// That of its index or manifest.
+    pub digest: Digest,
+    pub name: ImageName,
+    /// When containerd last pulled it under this name, in Unix milliseconds.
+    pub pulled_ms: Option<u64>,
+}
 
 /// The default one is that of a node which reads no such folder.
 #[derive(Debug, Default)]
@@ -17,8 +28,8 @@ pub struct RuntimeView {
     files: HashSet<Digest>,
     pub(super) manifests: HashMap<Digest, HeldManifest>,
     labels: Arc<HashMap<Digest, Vec<Repository>>>,
-    /// The images that are still there; `None` for a name that differs between containerd's namespaces.
-    pub(super) names: HashMap<(Repository, Reference), Option<Digest>>,
+    /// The images that are still there; `None` for a name that differs between containerd's namespaces. An unknown time is 0.
+    pub(super) names: HashMap<(Repository, Reference), Option<TagRecord>>,
     /// For each file, the repositories of the named images that have listed it.
     pub(super) listed_by: HashMap<Digest, Vec<Arc<Repository>>>,
 }
@@ -30,7 +41,7 @@ impl RuntimeView {
         (folder, files): (PathBuf, HashSet<Digest>),
         manifests: HashMap<Digest, HeldManifest>,
         labels: Arc<HashMap<Digest, Vec<Repository>>>,
-        names: &[(Digest, ImageName)],
+        names: &[RuntimeImage],
     ) -> Self {
         // A base layer outlasts the image that named it, and the runtime does not request it for later ones.
         let mut listed_by = self.listed_by.clone();
@@ -43,20 +54,28 @@ impl RuntimeView {
             names: HashMap::new(),
             listed_by,
         };
-        for (digest, name) in names {
-            view.add_name(*digest, name);
+        for image in names {
+            view.add_name(image);
         }
         view
     }
 
-    fn add_name(&mut self, root: Digest, name: &ImageName) {
+    fn add_name(&mut self, image: &RuntimeImage) {
+        let (root, name) = (image.digest, &image.name);
         if !self.manifests.contains_key(&root) {
             return;
         }
         let named = self
             .names
             .entry((name.repository.clone(), name.reference.clone()));
-        named.or_insert(Some(root)).take_if(|other| *other != root);
+        let named = named.or_insert(Some(TagRecord {
+            digest: root,
+            checked_ms: 0,
+        }));
+        named.take_if(|other| other.digest != root);
+        if let Some(named) = named {
+            named.checked_ms = named.checked_ms.max(image.pulled_ms.unwrap_or(0));
+        }
         let (repository, mut unvisited, mut visited) = (
             Arc::new(name.repository.clone()),
             vec![root],
@@ -98,10 +117,20 @@ impl RuntimeView {
         self.labels.get(digest).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn tag(&self, repository: &Repository, tag: &Tag) -> Option<Digest> {
-        *self
-            .names
-            .get(&(repository.clone(), Reference::Tag(tag.clone())))?
+    /// containerd's record of a tag, if it stands in for the mirror's `stored` one. Its time is the end of a pull, which may have
+    /// got a held tag. So it replaces no record of the same image.
+    pub(super) fn newer_tag(
+        &self,
+        (repository, tag): (&Repository, &Tag),
+        stored: Option<&TagRecord>,
+    ) -> Option<TagRecord> {
+        let name = (repository.clone(), Reference::Tag(tag.clone()));
+        self.names.get(&name)?.clone().filter(|named| {
+            stored.is_none_or(|stored| {
+                stored.checked_ms == 0
+                    || stored.digest != named.digest && stored.checked_ms < named.checked_ms
+            })
+        })
     }
 
     /// Whether a named image of a repository that is `wanted` lists the file, and all its labels are `listed`.
@@ -160,7 +189,11 @@ mod tests {
                 .into_iter()
                 .collect(),
             Arc::new(labels.map(|(blob, labels)| (digest(blob), labels)).into()),
-            &[(digest("manifest"), name("team:1"))],
+            &[RuntimeImage {
+                digest: digest("manifest"),
+                name: name("team:1"),
+                pulled_ms: Some(5),
+            }],
         )
     }
 
@@ -180,10 +213,25 @@ mod tests {
     fn a_removed_image_loses_its_name_and_its_remaining_layers_stay_open() {
         let (before, team) = (view(&RuntimeView::default(), true), name("team").repository);
         let (after, tag) = (view(&before, false), "1".parse().unwrap());
-        assert_eq!(
-            (before.tag(&team, &tag), after.tag(&team, &tag)),
-            (Some(digest("manifest")), None)
-        );
+        let named = [&before, &after].map(|it| it.newer_tag((&team, &tag), None).is_some());
+        assert_eq!(named, [true, false]);
         assert!(opens(&after, "own"));
+    }
+
+    #[test]
+    fn a_name_replaces_only_an_older_record_of_another_image() {
+        let (view, team) = (view(&RuntimeView::default(), true), name("team").repository);
+        for (image, checked_ms, expected) in [
+            ("other", 4, Some(5)),
+            ("other", 6, None),
+            ("manifest", 4, None),
+        ] {
+            let stored = TagRecord {
+                digest: digest(image),
+                checked_ms,
+            };
+            let named = view.newer_tag((&team, &"1".parse().unwrap()), Some(&stored));
+            assert_eq!(named.map(|it| it.checked_ms), expected, "{stored:?}");
+        }
     }
 }

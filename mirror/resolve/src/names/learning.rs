@@ -2,6 +2,9 @@
 //!
 //! A manifest is public once the registry has sent it, which costs the cluster one `GET`. Docker Hub counts that as a pull. So at a
 //! registry with `public_registry`, a `HEAD` is enough for a manifest that containerd has labelled with the repository.
+//!
+//! A tag that the runtime has pulled past this node has the time of the runtime's record. That keeps older images from being served,
+//! and the tag's image is served once the owners have confirmed it. Without such a time, a tag dates from before all pulls.
 
 use bytes::Bytes;
 use darner_mirror_upstream::declared_media_type;
@@ -101,12 +104,13 @@ impl Resolver {
     }
 
     /// Records a name under which the runtime has `manifest`, if [`Resolver::learn_image`] has found that manifest or one that
-    /// it lists to be public. From then on it is [renewed](super::renewal) like any other.
+    /// it lists to be public. From then on it is [renewed](super::renewal) like any other. `pulled_ms` is the time of the runtime's record.
     pub fn learn_name<'a>(
         &'a self,
         repository: &'a Repository,
         reference: &'a Reference,
         manifest: &'a RuntimeManifest,
+        pulled_ms: Option<u64>,
     ) -> BoxFuture<'a, LearnImageOutcome> {
         Box::pin(async move {
             let records = &self.nodes.records;
@@ -125,18 +129,41 @@ impl Resolver {
             let Reference::Tag(tag) = reference else {
                 return outcome;
             };
-            let name = manifest.named(repository, reference.clone());
-            // The runtime may have given the image this name itself, so the record vouches only once the owners confirm it.
-            let named = ClaimedRecord {
-                weight: RecordWeight::Unvouched,
-                ..ClaimedRecord::new(name.digest, name.pulled_ms)
-            };
-            records.keep_tag(repository, tag, &named);
-            if records.store.tag_vouches(repository, tag) {
+            let mut name = manifest.named(repository, reference.clone());
+            name.pulled_ms = pulled_ms.unwrap_or(name.pulled_ms);
+            self.keep_runtime_tag(&name);
+            // The tag may have returned to an image that this node has served, which only the registry can tell.
+            let known = records.store.tag(repository, tag);
+            let may_be_news = known.is_none_or(|it| Some(it.checked_ms) < pulled_ms);
+            if records.store.tag_vouches(repository, tag) && !may_be_news {
                 return outcome;
             }
             self.renew(&name).await.into()
         })
+    }
+
+    /// Records a tag of the runtime without any request. The runtime may have given the image this name itself, so the record
+    /// vouches only once the owners confirm it.
+    ///
+    /// The runtime's time is the end of a pull, which may have got a held tag. So it does not apply to an image that this node has served.
+    pub fn keep_runtime_tag(&self, name: &HeldName) {
+        let (records, repository) = (&self.nodes.records, &name.repository);
+        let Reference::Tag(tag) = &name.reference else {
+            return;
+        };
+        let is_served = records.store.tag(repository, tag).is_some_and(|known| {
+            known.digest == name.digest || self.is_linked(repository, &name.digest)
+        });
+        let pulled_ms = if is_served {
+            before_all_pulls(name.pulled_ms)
+        } else {
+            name.pulled_ms
+        };
+        let record = ClaimedRecord {
+            weight: RecordWeight::Unvouched,
+            ..ClaimedRecord::new(name.digest, pulled_ms)
+        };
+        records.keep_tag(repository, tag, &record);
     }
 
     async fn learn_manifest(

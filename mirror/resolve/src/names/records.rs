@@ -29,6 +29,7 @@ use tokio::time::Instant;
 
 use super::answer::PublicContent;
 use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordAge, RecordFreshness};
+use super::renewal::is_backdated;
 use super::{MAX_MANIFEST, children};
 use crate::lifetimes::GRANT_LIFETIME;
 use crate::senders::{is_manifest_proved, stated_senders};
@@ -478,16 +479,20 @@ impl Records {
             record.weight == RecordWeight::Vouching,
         );
         let is_same = known.as_ref().is_some_and(|it| it.digest == digest);
+        // An owner backdates a tag that has moved on before it could confirm it. This node still knows when it was pulled.
+        let checked_ms = match &known {
+            Some(known) if is_same && is_backdated(record.pulled_ms) => {
+                known.checked_ms.max(record.pulled_ms)
+            }
+            _ => record.pulled_ms,
+        };
         let replaces = match known {
             Some(_) if is_same && vouches != store.tag_vouches(repository, tag) => vouches,
             known => known
                 .is_none_or(|it| freshness::replaces(record.pulled_ms, it.checked_ms, now_ms())),
         };
         if replaces {
-            let stored = TagRecord {
-                digest,
-                checked_ms: record.pulled_ms,
-            };
+            let stored = TagRecord { digest, checked_ms };
             log_failure(
                 repository,
                 store.set_tag_vouching((repository, tag), &stored, vouches),

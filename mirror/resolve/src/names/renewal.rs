@@ -80,9 +80,13 @@ impl Default for RenewalChecks {
     }
 }
 
+pub(super) fn is_backdated(at_ms: u64) -> bool {
+    at_ms < END_OF_BACKDATED_MS
+}
+
 /// Moves a time to the first weeks of 1970, and keeps the order of such times.
 pub(super) fn before_all_pulls(at_ms: u64) -> u64 {
-    if at_ms < END_OF_BACKDATED_MS {
+    if is_backdated(at_ms) {
         at_ms
     } else {
         at_ms / 1000

@@ -122,6 +122,20 @@ impl Resolver {
         })
     }
 
+    /// Whether another node has announced public records of the repository. A node that has just started waits for a scheduler.
+    pub fn has_holder<'a>(
+        &'a self,
+        repository: &'a Repository,
+        target: &'a ResolveTarget,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            sleep_until(self.starting_until).await;
+            let holders = self.nodes.holders(repository, target);
+            let holders = timeout(timeouts::HOLDER_SEARCH, holders).await;
+            holders.is_ok_and(|it| !it.is_empty())
+        })
+    }
+
     /// Whose claims count for the repository.
     pub fn tag_trust(&self, repository: &Repository, takes_one_word: bool) -> TagTrust {
         TagTrust {

@@ -2,7 +2,8 @@
 
 use darner_mirror_store::TagRecord;
 use darner_mock::{InjectedFault, InjectionRule};
-use darner_proto::outage::claims::HeldDigest;
+use darner_proto::outage::choice::{TagGap, TagTrust, choose_tag};
+use darner_proto::outage::claims::{ClaimQuestion, HeldDigest};
 
 use super::*;
 
@@ -192,10 +193,60 @@ async fn an_image_from_before_the_install_costs_a_get_unless_a_public_registry_h
             LearnImageOutcome::Public
         );
         assert_eq!(
-            resolver.learn_name(&repository, &tag, &manifest).await,
+            resolver
+                .learn_name(&repository, &tag, &manifest, None)
+                .await,
             LearnImageOutcome::Public
         );
         assert_eq!(fake.asked("GET /v2/a/manifests/"), gets);
         assert_eq!(held_digest(&mirror).await, Some(digest));
+    }
+}
+
+#[tokio::test]
+async fn a_tag_from_the_runtime_blocks_an_older_image_until_the_registry_confirms_it() {
+    // Whether the mirror has served the image, whether the registry has it under the tag, and what is then chosen.
+    for (is_served, is_current, is_chosen) in [
+        (false, true, Ok(true)),
+        (false, false, Err(TagGap::Superseded)),
+        (true, true, Ok(true)),
+        (true, false, Ok(false)),
+    ] {
+        let fake = MockRegistry::start();
+        let (digest, older) = (fake.image("a", 10).manifest, fake.image("a", 20).manifest);
+        let seed = node("seed", Role::Seed, &fake, &[]).await;
+        let mirror = node("me", Role::Mirror, &fake, std::slice::from_ref(&seed.host)).await;
+        pulled_long_ago(&seed, older);
+        let name = HeldName {
+            digest,
+            pulled_ms: now_ms() - DAY_MS,
+            ..pulled_long_ago(&mirror, older)
+        };
+        let (resolver, repository) = (&mirror.resolver, &name.repository);
+        let chosen = async || {
+            let question = ClaimQuestion::new(repository, &name.reference);
+            let claims = resolver.search_tag(&question, Vec::new()).await;
+            choose_tag(&claims, TagTrust::default()).map(|it| it.digest == digest)
+        };
+        if is_served {
+            resolver
+                .manifest(repository, &Reference::Digest(digest))
+                .await;
+        }
+        resolver.keep_runtime_tag(&name);
+        assert_eq!(chosen().await.is_ok(), is_served);
+
+        fake.tag("a", "v1", if is_current { digest } else { older });
+        let manifest = RuntimeManifest {
+            digest,
+            bytes: fake.get("a", &digest).unwrap(),
+            pulled_ms: name.pulled_ms,
+            is_from_repository: true,
+        };
+        resolver.learn_image(repository, &manifest).await;
+        resolver
+            .learn_name(repository, &name.reference, &manifest, Some(name.pulled_ms))
+            .await;
+        assert_eq!(chosen().await, is_chosen, "{is_served} {is_current}");
     }
 }
