@@ -18,7 +18,7 @@ use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::{TestCluster, join_mirror, join_with, mirror_settings, seeds};
 use darner_e2e::commands::{operator, preheating};
 use darner_e2e::darner::Darner;
-use darner_e2e::data::image::{TestBlob, TestImage};
+use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestBlob, TestImage};
 use darner_e2e::data::tree;
 use darner_e2e::peers::test_member::{Port, TestMember};
 use darner_e2e::registry::upstream::{
@@ -26,6 +26,7 @@ use darner_e2e::registry::upstream::{
 };
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{machine, process, wait};
+use darner_mock::RegistryContent;
 use darner_proto::id::Role;
 use http::{Method, Request};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -479,6 +480,54 @@ fn earlier_images_are_served_in_an_outage_with_a_seed() {
 #[ignore = "./test extended: needs root and a container runtime"]
 fn earlier_images_are_served_in_an_outage_without_seeds() {
     earlier_images_are_served_in_an_outage(0);
+}
+
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn a_release_that_was_pulled_past_a_stopped_mirror_outranks_the_previous_one() {
+    for is_confirmed in [true, false] {
+        scene::run(&format!("runtime_past_{is_confirmed}"), async |scene| {
+            let content = RegistryContent::default();
+            let release = |name| {
+                ImageMaker::new(&content, "team/app")
+                    .push("prod", &[GeneratedLayer::file(name, 1000)])
+            };
+            let upstream = TestUpstream::serving(scene, &content).await?;
+            let cluster = TestCluster::start(scene, &upstream, seeds(1)).await?;
+            let mut rig = RuntimeContentCluster {
+                scene,
+                upstream,
+                cluster,
+            };
+            let other = rig.empty_mirror("other").await?;
+            let client = TestClient::new(&other, NAME)?;
+            client.pull(&release("old")).await?;
+            let new = release("new");
+            let containerd = rig.containerd(Release::Forky, &[&new]).await?;
+
+            if is_confirmed {
+                let _warm = rig.warm_mirror(containerd.root()).await?;
+                operator::set_up(scene, &rig.cluster.manager)?;
+                let (name, digest) = (new.reference(NAME), new.digest.to_string());
+                wait::until_true("the registry to confirm the release", || {
+                    let forecast = operator::run_json(scene, &["images", "--outage", &name]);
+                    forecast.is_ok_and(|it| it["items"][0]["digest"] == *digest)
+                })
+                .await?;
+                rig.upstream.off();
+                client.pull(&new).await?;
+            } else {
+                rig.upstream.off();
+                let _warm = rig.warm_mirror(containerd.root()).await?;
+                let is_withheld = async || {
+                    let (_, head) = client.resolve(&new.repository, &new.tag).await.ok()?;
+                    (head.status == 503).then_some(())
+                };
+                wait::until("the previous release to be withheld", is_withheld).await?;
+            }
+            Ok(())
+        });
+    }
 }
 
 #[test]

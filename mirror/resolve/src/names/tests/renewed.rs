@@ -2,8 +2,7 @@
 
 use darner_mirror_store::TagRecord;
 use darner_mock::{InjectedFault, InjectionRule};
-use darner_proto::outage::choice::{TagGap, TagTrust, choose_tag};
-use darner_proto::outage::claims::{ClaimQuestion, HeldDigest};
+use darner_proto::outage::claims::HeldDigest;
 
 use super::*;
 
