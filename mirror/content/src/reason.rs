@@ -68,7 +68,7 @@ reasons! {
     Self::Stale(None) => "stale_unconfirmed", "The registry did not confirm the name in time, so the client got the last known public image.";
     Self::PublicInPlaceOfOwn => "public_after_own_request_failed", "The request with the client's credentials failed, so the client got the public image.";
     Self::TokenServiceFails => "public_while_token_service_fails", "The registry's token service fails, so the client got the public image without logging in.";
-    Self::EarlierGrant => EARLIER_GRANT, "The registry fails, and it has resolved this private image for the same credentials within the last hour.";
+    Self::EarlierGrant => EARLIER_GRANT, "The registry fails, and it has resolved this private image for the same credentials within the last hour. A tag also needs `open_in_outage`.";
     Self::OpenedInOutage => OPENED_IN_OUTAGE, "The registry is down, and `open_in_outage` lists this private repository.";
     Self::ChallengeOfRegistry => "challenge_from_registry", "The registry has asked the client to log in.";
     Self::ChallengeRemembered => "challenge_remembered", "The registry has recently asked for a login for this repository, so the mirror did too.";
@@ -79,14 +79,14 @@ reasons! {
     Self::Blocked => "blocked", "An operator has blocked the image.";
     Self::NotMirrored => "registry_not_configured", "The mirror's settings do not allow this registry.";
     Self::LoginOrQueueSlow => "login_or_queue_too_slow", "The request timed out during the client's login, or in the mirror's queue for the registry.";
-    Self::OwnRequestFailed => "own_request_failed_without_grant", "The request with the client's credentials failed, and the client has had no recent access.";
+    Self::OwnRequestFailed => "own_request_failed_without_grant", "The request with the client's credentials failed. The client has had no recent access, or it asks for a private tag that `open_in_outage` does not list.";
     Self::NotHeld(Some(Down)) => "not_held_registry_down", "The registry is down, and no node can serve the name as public.";
     Self::NotHeld(Some(Limiting)) => "not_held_registry_limiting", "The registry responds with 429, and no node can serve the name as public.";
     Self::NotHeld(Some(RefusingEveryone)) => "not_held_registry_refusing_everyone", "A public registry refuses all clients, and no node can serve the name as public.";
     Self::NotHeld(None) => "not_held_without_answer", "The registry failed in another way or did not respond in time, and no node can serve the name as public.";
     Self::WithdrawnBeforeOutage => "withdrawn_before_outage", "The registry fails, and had withdrawn the name before.";
     Self::HoldersDisagree => "holders_disagree_in_outage", "The registry fails, and the tag may have moved: a node has a newer record of another image.";
-    Self::OnlyOneHolder => "one_holder_in_outage", "The registry fails, and only one other mirror knows the tag. That is enough if `open_in_outage` lists the repository.";
+    Self::OnlyOneHolder => "one_holder_in_outage", "The registry fails, and only one other mirror knows this public tag. That is enough if `open_in_outage` lists the repository.";
     Self::SentToRegistry => "sent_to_registry", "The registry has failed the mirror, and the client may not get a held tag at this address.";
     Self::Undescribed => "granted_but_undescribed", "The registry has accepted the client, but did not report the content's digest and size.";
     Self::ManifestFailed => "manifest_of_pull_failed", "The manifest of the same pull has just failed.";

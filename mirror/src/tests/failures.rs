@@ -148,26 +148,30 @@ async fn a_login_keeps_its_grant_while_only_the_token_service_answers() {
             normal
         }
     });
-    fake.image("a", 10);
+    let manifest = format!("/v2/a/manifests/{}", fake.image("a", 10).manifest);
     let tokens: Vec<_> = (0..100).map(|number| format!("Bearer {number}")).collect();
     fake.allow("a", &tokens.iter().map(String::as_str).collect::<Vec<_>>());
     let front = RegistryFront::with(&fake, |settings| {
         settings.registry.logins = vec!["reg.test".parse().unwrap()]
     })
     .await;
-    let status = async |login| {
+    let status = async |path: &str, login| {
         front
-            .send(Method::GET, TAG, &[("authorization", login)])
+            .send(Method::GET, path, &[("authorization", login)])
             .await
             .status()
     };
     // me:one, me:two
     let (login, other) = ("Basic bWU6b25l", "Basic bWU6dHdv");
-    assert_eq!(status(login).await, 200);
-    for (failure, expected) in [(502, 200), (403, 403), (502, 503)] {
+    assert_eq!(status(TAG, login).await, 200);
+    for (failure, path, expected) in [
+        (502, &*manifest, 200),
+        (403, TAG, 403),
+        (502, &manifest, 503),
+    ] {
         fake.fail(failure.try_into().ok());
-        assert_eq!(status(login).await, expected);
-        assert_ne!(status(other).await, 200);
+        assert_eq!(status(path, login).await, expected);
+        assert_ne!(status(path, other).await, 200);
     }
 }
 

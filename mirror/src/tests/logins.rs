@@ -185,10 +185,11 @@ async fn the_layers_of_a_refused_pull_cost_no_request_and_stay_open_to_logins() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_keeps_its_grant_while_the_registry_is_down() {
     let service = token_service();
-    let (fake, _, front) = with_tokens(service.url(), &["Bearer good"]).await;
+    let (fake, image, front) = with_tokens(service.url(), &["Bearer good"]).await;
     let token = front.token(Some(PASSWORD)).await;
     assert_eq!(front.status(Method::GET, TAG, &token).await, 200);
     tokio::join!(service.stop(), fake.server.stop());
+    let manifest = format!("/v2/team/app/manifests/{}", image.manifest);
     for (form, status) in [
         (PASSWORD, 200),
         (&identity("identity"), 503),
@@ -200,7 +201,7 @@ async fn a_login_keeps_its_grant_while_the_registry_is_down() {
                 .body(form.to_owned()),
         )
         .await;
-        assert_eq!(front.status(Method::GET, TAG, &token).await, status);
+        assert_eq!(front.status(Method::GET, &manifest, &token).await, status);
     }
     front.token(None).await;
 }

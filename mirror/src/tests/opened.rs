@@ -133,14 +133,17 @@ async fn a_revoked_token_is_replaced_and_the_last_one_serves_in_an_outage() {
     front.until_stored(&layer, &[]).await;
     for number in [1, 2, 0, 0] {
         valid.store(number, Ordering::SeqCst);
-        let manifest = front.get("/v2/team/open/manifests/v1").await;
+        let name = match number {
+            0 => image.manifest.to_string(),
+            _ => "v1".to_owned(),
+        };
+        let manifest = front.get(&format!("/v2/team/open/manifests/{name}")).await;
         assert_eq!(manifest.status(), 200, "token {number}");
         assert_ne!(
             text(&manifest, "x-darner-source"),
             "",
             "it is not forwarded"
         );
-        assert_eq!(manifest.headers().contains_key("warning"), number == 0);
         assert_eq!(front.get(&layer).await.status(), 200, "token {number}");
     }
 }

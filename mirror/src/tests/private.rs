@@ -54,6 +54,19 @@ pub(super) async fn pull(
     }
 }
 
+async fn check_served_by_digest(
+    front: &RegistryFront,
+    image: &MockImage,
+    credential: (&str, &str),
+) {
+    let manifest = format!("/v2/alice/app/manifests/{}", image.manifest);
+    let manifest = front.send(Method::GET, &manifest, &[credential]).await;
+    assert_eq!(manifest.status(), 200);
+    let layer = format!("/v2/alice/app/blobs/{}", image.layer);
+    let layer = front.send(Method::GET, &layer, &[credential]).await;
+    assert_eq!(layer.bytes().await.unwrap(), image.layer_bytes);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_are_isolated_and_refusals_do_not_reveal_cached_content() {
     let (_fake, front, [image, other]) = tenants().await;
@@ -129,19 +142,17 @@ async fn revoked_access_ends_at_the_next_check() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn during_an_outage_grants_continue_and_new_clients_fall_back() {
+async fn during_an_outage_grants_continue_for_digests_and_other_requests_fall_back() {
     for status in [StatusCode::BAD_GATEWAY, StatusCode::TOO_MANY_REQUESTS] {
         let (fake, front, [image, _]) = tenants().await;
         pull(&front, "alice/app", &image.layer, ALICE).await;
         fake.fail(Some(status));
+        check_served_by_digest(&front, &image, ALICE).await;
         let tag = front
             .send(Method::GET, "/v2/alice/app/manifests/v1", &[ALICE])
             .await;
-        assert_eq!(tag.status(), 200);
-        assert!(text(&tag, "warning").starts_with("299 "));
+        assert_eq!(code(tag).await.0, 503);
         let blob = format!("/v2/alice/app/blobs/{}", image.layer);
-        let granted = front.send(Method::GET, &blob, &[ALICE]).await;
-        assert_eq!(granted.bytes().await.unwrap(), image.layer_bytes);
         for caller in [&[][..], &[BOB]] {
             let tag = front
                 .send(Method::GET, "/v2/alice/app/manifests/v1", caller)
@@ -176,7 +187,7 @@ async fn password_challenge_is_repeated_while_the_registry_is_down() {
                 r#"Basic realm="reg.test""#
             );
         }
-        pull(&front, "alice/app", &image.layer, alice).await;
+        check_served_by_digest(&front, &image, alice).await;
         front.until_stored(&blob, &[alice]).await;
         let wrong = [("authorization", "Basic d3Jvbmc6d3Jvbmc=")];
         let refused = front.send(Method::GET, &blob, &wrong).await;
@@ -196,7 +207,7 @@ async fn missing_content_revokes_no_grant() {
     let absent = front.send(Method::GET, &signature, &[ALICE]).await;
     assert_eq!(absent.status(), 404);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    pull(&front, "alice/app", &image.layer, ALICE).await;
+    check_served_by_digest(&front, &image, ALICE).await;
 }
 
 /// A token with an expiry time.
@@ -231,32 +242,6 @@ async fn revoked_credential_does_not_shadow_a_new_one() {
     front.send(Method::GET, &path, &credential).await;
     let served = front.send(Method::GET, &path, &credential).await;
     assert_eq!(served.bytes().await.unwrap(), "another layer");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn client_with_a_grant_gets_a_stale_tag_only_after_its_own_request_has_failed() {
-    let (fake, front, [image, _]) = tenants().await;
-    pull(&front, "alice/app", &image.layer, ALICE).await;
-    fake.fail(Some(StatusCode::BAD_GATEWAY));
-    let tag = "/v2/alice/app/manifests/v1";
-    let stale = async || {
-        let answer = front.send(Method::GET, tag, &[ALICE]).await;
-        assert_eq!(answer.status(), 200);
-        answer.headers().contains_key("warning")
-    };
-    assert!(stale().await);
-    let request_count = fake.asked(tag);
-    assert!(stale().await);
-    assert!(fake.asked(tag) > request_count);
-    let request_count = fake.asked(tag);
-    // The registry may grant access to another client now, so it is asked for each of its requests.
-    let other = front.send(Method::GET, tag, &[BOB]).await;
-    assert_eq!(other.status(), 503);
-    assert!(fake.asked(tag) > request_count);
-    // After one answer of the registry, it is asked for all clients again.
-    fake.fail(None);
-    assert_eq!(front.send(Method::GET, tag, &[BOB]).await.status(), 401);
-    assert!(!stale().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@
 //! node depends on them. The [service](crate::tower_stack) has the other use of these credentials, for public content.
 //!
 //! If the account is refused, a client's own credentials still count. In an outage, a node serves what it has served from
-//! an open repository for an hour, unless it restarts.
+//! an open repository for an hour, by digest and unless it restarts.
 
 use std::sync::Arc;
 

@@ -207,7 +207,7 @@ fn no_process_leaks_a_secret_however_it_is_supplied() {
         upstream.off();
         send_requests(&up, &path).await?;
         alice
-            .pull(&images.multi)
+            .pull_by_digest(&images.multi)
             .await
             .context("while upstream is off")?;
         check_all(scene, &up).await

@@ -308,11 +308,13 @@ fn a_tag_resolves_to_the_newest_record_among_many_holders_until_a_client_meets_i
             pull_as_member(holder, &old).await?;
         }
         let new = company.push("team/app", &["new"]);
-        // Two nodes vouch for the new image, as the others do for the old one.
         pull_as_member(&holders[0], &new).await?;
-        pull_as_member(&holders[1], &new).await?;
+        // The holder announces its record meanwhile.
+        sleep(Duration::from_secs(1)).await;
         company.fail(Some((503, "")));
         pull_without_login(&receivers[0], &new).await?;
+        // This node's own record is of the old image.
+        pull_as_member(&holders[1], &new).await?;
 
         company.fail(None);
         company.content.untag("team/app", "v1");

@@ -81,7 +81,10 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
         // While upstream is down, a client with a grant is served. A client without one is asked for a password and
         // then sent upstream.
         upstream.off();
-        alice.pull(&image).await.context("with upstream off")?;
+        alice
+            .pull_by_digest(&image)
+            .await
+            .context("with upstream off")?;
         let denied = stranger.get(&path).await?;
         ensure!(denied.status == 401, "{}", denied.describe());
         ensure!(denied.header("www-authenticate")? == "Basic realm=\"upstream\"");

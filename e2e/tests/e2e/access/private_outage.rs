@@ -1,4 +1,4 @@
-//! Private content while its registry is down: a recent grant lasts an hour, and other clients cannot even learn
+//! Private content while its registry is down: a recent grant lasts an hour for digests, and other clients cannot even learn
 //! whether the content is cached.
 
 use std::time::Duration;
@@ -127,15 +127,15 @@ fn tag_path(tag: &str) -> String {
     format!("manifests/{tag}")
 }
 
-/// Checks that a client with a grant gets the whole image, and a warning that the tag may be stale.
+/// Checks that a client with a grant gets the whole image by digest. Another node may have seen the tag move, so that fails.
 async fn check_served(client: &TestClient, image: &TestImage) -> Result<()> {
-    client.pull(image).await?;
     let response = client.get(&path_of(image)).await?;
     ensure!(
-        response.header("warning")?.starts_with("299 "),
+        [429, 503].contains(&response.status),
         "{}",
         response.describe()
     );
+    client.pull_by_digest(image).await?;
     let by_digest = format!("{}/manifests/{}", image.repository, image.digest);
     let response = client.get(&by_digest).await?;
     ensure!(

@@ -54,9 +54,10 @@ fn the_check_of_a_tag_with_a_new_token_does_not_end_a_logins_cover() {
             "team/app/manifests/v1",
             format!("team/app/blobs/{}", image.layer),
         );
+        let manifest = format!("team/app/manifests/{}", image.manifest);
         let pull = async || {
             let client = signed_in(&node).await?;
-            for path in [tag, &layer] {
+            for path in [&manifest, &layer] {
                 let response = client.get(path).await?;
                 ensure!(response.status == 200, "{path}: {}", response.describe());
             }

@@ -1,7 +1,8 @@
 //! Finds what the cluster holds under a name, after the registry has failed the request.
 //!
 //! [`choose_tag`] turns a tag into a digest. The client then gets that content if it is public, if [`open_in_outage`](crate::outage)
-//! opens it, or if the registry has resolved it for the same credential within the hour.
+//! opens it, or if the registry has resolved it for the same credential within the hour. A private tag needs that setting in any case,
+//! because without it no node tells another that the tag has moved.
 
 use darner_mirror_resolve::access::checker::GrantedContent;
 use darner_mirror_resolve::names::{Claims, LookupAnswer, MAX_STALE_AGE, PublicContent};
@@ -173,11 +174,11 @@ impl ResolveCall<'_> {
             join(service.0.resolver.search_tag(&question, holders), is_open).await;
         claims.retain(|it| is_open || !it.1.is_private());
         if listed.is_some() || self.facts.may_have_account() {
+            // Another node may have pulled a newer image, and does not say so now.
+            let may_be_outdated = listed.is_none() || has_other_holders && !is_open;
             for mut claim in service.private_claims(repository, tag) {
-                // Another holder may have pulled a newer image, and does not say so now.
                 if let TagClaim::Record(record) = &mut claim
-                    && has_other_holders
-                    && !is_open
+                    && may_be_outdated
                 {
                     record.weight = RecordWeight::Expired;
                 }

@@ -4,7 +4,7 @@
 //!   [`GRANT_LIFETIME`] ago. A successful `HEAD` opens no content, since a registry may check access only for `GET`.
 //! - While upstream fails, a credential gets the images that upstream has resolved for it, for [`OUTAGE_GRANT_LIFETIME`] after that.
 //!   Their bytes also need a `GET` of that credential to have succeeded in the repository. If the repository has public content too,
-//!   only what was sent counts.
+//!   only what was sent counts. The content service decides whether a tag may still stand for such an image.
 //! - Revoking a grant ends both.
 //!
 //! A grant also ends with its token's life while upstream answers. A 401 revokes it, and so does a refusal of known

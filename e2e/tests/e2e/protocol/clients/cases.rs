@@ -112,7 +112,7 @@ pub(super) const ALL_UP: [Case; 11] = [
     )),
 ];
 /// With the registries down, the mirror serves public content. It asks for a password itself, and serves private
-/// content to clients whose password the registry accepted earlier.
+/// content by digest to clients whose password the registry accepted earlier.
 pub(super) const UPSTREAM_DOWN: [Case; 6] = [
     public("upstream down: public", NAME, false),
     public("upstream down: public, by digest", NAME, true),
@@ -129,12 +129,12 @@ pub(super) const UPSTREAM_DOWN: [Case; 6] = [
         PullUser::Impostor,
         Outcome::Refused,
     ),
-    private(
-        "upstream down: private",
+    by_digest(private(
+        "upstream down: private, by digest",
         BASIC,
         PullUser::Alice,
         Outcome::PulledFromMirror,
-    ),
+    )),
 ];
 /// With the mirror stopped for some seconds.
 pub(super) const HANGING: Case = public("mirror hangs for a while", TOKEN, false);
