@@ -2,6 +2,7 @@
 //! runs beside it.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use darner_mirror::server::{MirrorProcess, MirrorServer};
 use darner_scheduler::server::BoundScheduler;
@@ -10,6 +11,7 @@ use darner_service::identity::ProcessIdentity;
 use darner_service_kubernetes::add_topology_labels;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
+use crate::setup::covers::NodeRuntimes;
 use crate::setup::{authorities, watch};
 use crate::up::address_of;
 
@@ -53,7 +55,7 @@ pub(crate) async fn serve(
         command: process.command,
         authorities: Some(authorities::of_node(settings)),
     };
-    let mirror = MirrorServer::bind(
+    let mut mirror = MirrorServer::bind(
         around,
         settings,
         &process.metrics,
@@ -64,6 +66,8 @@ pub(crate) async fn serve(
     .await?;
     let bound = mirror.addresses();
     if let Some(registry) = address_of("registry", &bound) {
+        let runtimes = NodeRuntimes::new(settings, registry, mirror.runtime_requests());
+        mirror.report_runtimes(Arc::new(runtimes));
         watch::start(
             settings,
             registry,

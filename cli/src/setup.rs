@@ -16,6 +16,7 @@ use darner_setup::{
 };
 
 pub(crate) mod authorities;
+pub(crate) mod covers;
 mod mirror_authority;
 pub(crate) mod mirror_upstreams;
 mod node;

@@ -70,6 +70,7 @@ mod peers;
 mod private;
 mod relay;
 
+pub use crate::control::holdings::RuntimeSettings;
 pub use check::{start_faults, start_warnings};
 
 /// A mirror or seed that is bound to its addresses.
@@ -400,6 +401,11 @@ impl MirrorServer {
 
     pub fn runtime_requests(&self) -> RuntimeRequests {
         self.runtime_requests.clone()
+    }
+
+    /// Without it, the forecast takes all clients of this node to use the plain address.
+    pub fn report_runtimes(&mut self, runtimes: Arc<dyn RuntimeSettings>) {
+        self.held_images_reporter.report_runtimes(runtimes);
     }
 
     /// Makes what this node would report to a manager for `darner images --outage`. The function blocks.

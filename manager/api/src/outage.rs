@@ -110,6 +110,10 @@ pub enum OutageCause {
     Unvouched,
     /// It depends on a node that is down or away.
     HolderDown,
+    /// A node's container runtime is not set up to get it from its mirror in an outage.
+    RuntimeSettings,
+    /// A mirror cannot read the settings of its node's container runtime.
+    RuntimeUnknown,
 }
 
 /// A risk beside the verdicts.
@@ -131,6 +135,7 @@ impl OutageCause {
             | Self::Unnamed
             | Self::NodesSilent
             | Self::NoScheduler
+            | Self::RuntimeUnknown
             | Self::SeedsMayDecline => OutageVerdict::Unknown,
             _ => OutageVerdict::No,
         }

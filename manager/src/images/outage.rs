@@ -4,6 +4,8 @@
 //! the reports, [`repository`] combines them as a new node would, and [`obstacle`] explains a failure. Any node can withhold a
 //! tag, so the verdict is "unknown" while one is up and has not reported.
 //!
+//! A new node may be set up like any node that is up, so the runtime with the least cover decides.
+//!
 //! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have all of it.
 
 mod cluster;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use darner_api::outage::{ImageForecast, OutageForecast, OutageVerdict};
 use darner_api::pulls::views::count_text;
 use darner_proto::digest::Digest;
+use darner_proto::id::HostId;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
 use darner_proto::outage::scope::is_listed;
@@ -77,6 +80,8 @@ struct NameForecast {
     /// The image was public, and the registry no longer has it.
     is_deleted: bool,
     has_seeds: bool,
+    /// The node whose runtime has the least cover.
+    runtime_node: Option<HostId>,
     outcome: Result<ImageCover, Obstacle>,
 }
 
@@ -178,6 +183,7 @@ impl NameForecast {
             is_in_use: true,
             is_deleted: false,
             has_seeds: false,
+            runtime_node: None,
             outcome: Err(obstacle),
         }
     }

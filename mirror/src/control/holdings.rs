@@ -27,6 +27,7 @@ use darner_proto::imports::ImportList;
 use darner_proto::name::{Repository, Tag};
 use darner_proto::oci::Platform;
 use darner_proto::outage::report::OutageReport;
+use darner_proto::outage::runtimes::RuntimeCovers;
 use darner_proto::pulls::DiskUsage;
 use darner_service::directory::Directory;
 use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
@@ -42,6 +43,12 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two reports of what fills the disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The settings of the node's container runtimes, which each scan reads again.
+pub trait RuntimeSettings: std::fmt::Debug + Send + Sync {
+    /// Blocks.
+    fn covers(&self) -> RuntimeCovers;
+}
 
 #[derive(Debug)]
 pub(crate) struct HeldImagesReporter {
@@ -60,6 +67,7 @@ pub(crate) struct StoreScanner {
     imports: KnownImports,
     known: Arc<Mutex<ParsedManifests>>,
     pulls: PullRecorder,
+    runtimes: Option<Arc<dyn RuntimeSettings>>,
 }
 
 /// Parsed manifests by digest; they never change.
@@ -78,6 +86,7 @@ impl StoreScanner {
             imports: imports.clone(),
             known: Arc::default(),
             pulls: pulls.clone(),
+            runtimes: None,
         }
     }
 
@@ -92,7 +101,8 @@ impl StoreScanner {
     /// It uses the manifests that [`StoreScanner::images`] has parsed.
     fn outage_report(&self, content: &ContentService) -> OutageReport {
         let imports = as_records(self.imports.lists().confirmed()).collect();
-        content.outage_report(&self.known.lock(), imports)
+        let covers = self.runtimes.as_ref().map(|it| it.covers());
+        content.outage_report(&self.known.lock(), imports, covers.unwrap_or_default())
     }
 
     pub(crate) fn disk(&self, images: &HoldingsSnapshot) -> DiskUsage {
@@ -123,6 +133,10 @@ impl HeldImagesReporter {
 
     pub(crate) fn holdings(&self) -> ReportedHoldings {
         self.holdings.clone()
+    }
+
+    pub(crate) fn report_runtimes(&mut self, runtimes: Arc<dyn RuntimeSettings>) {
+        self.scanner.runtimes = Some(runtimes);
     }
 
     pub(crate) fn outage_reporter(&self) -> Box<dyn Fn() -> OutageReport + Send + Sync> {

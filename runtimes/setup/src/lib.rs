@@ -25,6 +25,7 @@
 //!  '--> hosts_file   the sidecar: maintains hosts.toml, and the mirror's copy of the settings (node_copy)
 //! checks    what `darner doctor` finds in the same files
 //! bypass    what a running mirror finds in them
+//! runtime_covers  what they let the runtimes get in an outage
 //! platform  the step that a node of a Kubernetes platform needs
 //! pull_settings   what fast unpacking must know of containerd and Docker
 //! ```
@@ -60,6 +61,7 @@ mod probe;
 mod pull_settings;
 mod reload;
 mod report;
+mod runtime_covers;
 mod runtimes;
 mod service;
 mod session;
@@ -84,6 +86,7 @@ pub use platform::advice_for_node;
 pub use probe::{ProbeFailure, ProbeReport};
 pub use pull_settings::{ContainerdPullSettings, RunningContainerd};
 pub use report::SetupReport;
+pub use runtime_covers::{RuntimeSigns, runtime_covers};
 pub use runtimes::containerd::authorities::ContainerdAuthorities;
 pub use runtimes::{FoundRuntime, RuntimeChoice, RuntimeFamily};
 pub use session::SetupRun;

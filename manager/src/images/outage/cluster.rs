@@ -3,10 +3,11 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use darner_proto::id::Role;
-use darner_proto::name::Repository;
+use darner_proto::id::{HostId, Role};
+use darner_proto::name::{RegistryName, Repository};
 use darner_proto::outage::choice::TagTrust;
 use darner_proto::outage::report::OutageReport;
+use darner_proto::outage::runtimes::RuntimeCover;
 use darner_proto::outage::scope::is_listed;
 
 use super::kept::KeptStanding;
@@ -22,6 +23,8 @@ pub(super) struct ClusterReports<'a> {
     nodes: Vec<&'a ForecastNode>,
     /// Reports with each set of settings that a new node may have.
     settings: Vec<&'a OutageReport>,
+    /// A node that is up for each way in which runtimes are set up. Under `darner up`, a seed has runtimes too.
+    runtimes: Vec<(&'a HostId, &'a OutageReport)>,
     /// The nodes that are up, and may know more than the manager has heard.
     silent: Vec<&'a ForecastNode>,
     pub(super) has_seeds: bool,
@@ -75,8 +78,11 @@ impl<'a> ClusterReports<'a> {
                 it.takes_tags_from_mirrors,
             )
         });
+        let mut runtimes = Vec::from_iter(up().filter_map(|it| Some((&it.key.id, it.settings()?))));
+        runtimes.dedup_by_key(|&mut (_, it)| (&it.runtime_covers, &it.assume_down));
         Self {
             settings,
+            runtimes,
             silent: up().filter(|it| !it.has_reported_all()).collect(),
             has_seeds: nodes.iter().any(|it| it.is_seed()),
             mirrors: mirrors().count(),
@@ -124,6 +130,22 @@ impl<'a> ClusterReports<'a> {
             node.follows_these_rules() && standings.iter().any(|it| it.0.key == node.key)
         };
         !self.silent.iter().all(|node| is_heard(node))
+    }
+
+    /// The least cover that any runtime has for the registry, with its node.
+    pub(super) fn worst_runtime(
+        &self,
+        registry: &RegistryName,
+    ) -> Option<(RuntimeCover, &'a HostId)> {
+        let of_node = |&(node, report): &(&'a HostId, &OutageReport)| match report
+            .runtime_covers
+            .of(registry)
+        {
+            RuntimeCover::Bypassed => (RuntimeCover::Bypassed, node),
+            _ if report.assume_down.contains(registry) => (RuntimeCover::HeldTags, node),
+            cover => (cover, node),
+        };
+        self.runtimes.iter().map(of_node).max()
     }
 
     /// There are several only while the mirrors' settings differ.

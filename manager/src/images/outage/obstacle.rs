@@ -22,6 +22,11 @@ pub(super) enum Obstacle {
     PartNotListed,
     /// Every node has the image from its machine image, as a new one would. It gets no verdict.
     Preloaded,
+    RuntimeBypasses,
+    RuntimeHasOwnLogin,
+    RuntimeNeedsDirectory,
+    RuntimeNeedsFlag,
+    RuntimeUnknown,
     SettingsDiffer,
     Superseded,
     UnknownToSeeds,
@@ -48,6 +53,11 @@ impl Obstacle {
             Self::NoScheduler => OutageCause::NoScheduler,
             Self::NotListed | Self::PartlyPreloaded | Self::Preloaded => OutageCause::NotListed,
             Self::PartNotListed => OutageCause::PartNotListed,
+            Self::RuntimeBypasses
+            | Self::RuntimeHasOwnLogin
+            | Self::RuntimeNeedsDirectory
+            | Self::RuntimeNeedsFlag => OutageCause::RuntimeSettings,
+            Self::RuntimeUnknown => OutageCause::RuntimeUnknown,
             Self::SettingsDiffer => OutageCause::PartlyListed,
             Self::Superseded => OutageCause::Disputed,
             Self::Unnamed => OutageCause::Unnamed,
@@ -75,6 +85,10 @@ impl Obstacle {
             preheat = format!("give the {copying} credentials for the registry, and {preheat}");
         }
         let preheat = &*preheat;
+        let registry = repository.split('/').next().unwrap_or_default();
+        let node = found.runtime_node.as_ref().map_or("", |it| it.as_str());
+        let assume =
+            &*format!("deploy it by digest, or add {registry} to assume_down during an outage");
         let (why, remedy) = match self {
             Self::Blocked => (
                 "the cluster's rules block it",
@@ -118,6 +132,36 @@ impl Obstacle {
             Self::PartNotListed => (
                 "the nodes have a layer of it only from an image that is not listed, such as one with the same base",
                 preheat,
+            ),
+            Self::RuntimeBypasses => (
+                &*format!("a runtime on {node} does not pull from {registry} through its mirror"),
+                &*format!(
+                    "run darner setup --registry {registry} there, or darner doctor, which says why"
+                ),
+            ),
+            Self::RuntimeHasOwnLogin => (
+                &*format!(
+                    "a runtime on {node} resolves tags at {registry} itself, with its own login"
+                ),
+                assume,
+            ),
+            Self::RuntimeNeedsDirectory => (
+                &*format!(
+                    "containerd on {node} has no hosts.toml for {registry} that gives it held tags"
+                ),
+                &*format!("run darner setup --registry {registry} there; or {assume}"),
+            ),
+            Self::RuntimeNeedsFlag => (
+                &*format!("Docker, Podman or CRI-O on {node} gets no held tags"),
+                &*format!("run darner setup --held-tags there; or {assume}"),
+            ),
+            Self::RuntimeUnknown => (
+                &*format!(
+                    "the mirror on {node} cannot read its runtime's settings, so it cannot tell whether that gets held tags"
+                ),
+                &*format!(
+                    "check that they list the mirror's plain address after {registry}; or {assume}"
+                ),
             ),
             Self::SettingsDiffer => (
                 "only some mirrors have the settings with which it would pull",

@@ -8,12 +8,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
+use darner_proto::id::HostId;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::ImageName;
 use darner_proto::outage::choice::{
     ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag, unknown_image,
 };
 use darner_proto::outage::report::StandingKind::{self, Imported, Private, Public};
+use darner_proto::outage::runtimes::RuntimeCover;
 
 use super::cluster::{ClusterReports, NewNode, NodeStanding};
 use super::image::{ImageCover, MergedImage};
@@ -35,6 +37,7 @@ pub(super) struct RepositoryReports<'c, 'a> {
     /// Why the holders would open no private image, even to a node that lists the repository.
     holders_obstacle: Option<Obstacle>,
     new_nodes: Vec<NewNode>,
+    worst_runtime: Option<(RuntimeCover, &'a HostId)>,
     has_silent_node: bool,
 }
 
@@ -92,6 +95,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             is_public: latest(|it| it.public_ms) > refused_ms,
             holders_obstacle: holders_obstacle(&standings),
             new_nodes: cluster.new_nodes(repository, seeds_decline),
+            worst_runtime: cluster.worst_runtime(&repository.registry),
             has_silent_node: cluster.has_silent_node(&standings),
             cluster,
             repository,
@@ -262,7 +266,21 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         }
     }
 
-    /// Adds what holds for any name: blocks, preloaded images, and the nodes that are silent or down.
+    /// Why a runtime would not get an image that its mirror could give it.
+    fn runtime_obstacle(&self, reference: &Reference, kind: StandingKind) -> Option<Obstacle> {
+        let is_held_tag = matches!(reference, Reference::Tag(_)) && kind != Imported;
+        match self.worst_runtime?.0 {
+            RuntimeCover::HeldTags => None,
+            RuntimeCover::Bypassed => Some(Obstacle::RuntimeBypasses),
+            _ if !is_held_tag => None,
+            RuntimeCover::Unknown => Some(Obstacle::RuntimeUnknown),
+            RuntimeCover::NeedsDirectory => Some(Obstacle::RuntimeNeedsDirectory),
+            RuntimeCover::NeedsFlag => Some(Obstacle::RuntimeNeedsFlag),
+            RuntimeCover::OwnLogin => Some(Obstacle::RuntimeHasOwnLogin),
+        }
+    }
+
+    /// Adds what holds for any name: blocks, preloaded images, the runtimes' settings, and the nodes that are silent or down.
     fn conclude(
         &self,
         reference: Reference,
@@ -292,6 +310,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             _ if preloaded > 0 && preloaded == self.cluster.mirrors => Err(Obstacle::Preloaded),
             Err(Obstacle::NotListed) if preloaded > 0 => Err(Obstacle::PartlyPreloaded),
             Err(obstacle) if !obstacle.is_lack() => Err(obstacle),
+            Ok(_) if let Some(obstacle) = self.runtime_obstacle(&reference, kind) => Err(obstacle),
             Ok(_) if !self.cluster.finds_holders => Err(Obstacle::NoScheduler),
             Ok(cover) if kind == Imported => Ok(cover),
             _ if self.has_silent_node => Err(Obstacle::NodesSilent),
@@ -310,6 +329,7 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             is_in_use: digests.into_iter().any(is_in_use),
             is_deleted: kind == Public && outcome == Err(Obstacle::Withdrawn),
             has_seeds: self.cluster.has_seeds,
+            runtime_node: self.worst_runtime.map(|it| it.1.clone()),
             outcome,
         }
     }

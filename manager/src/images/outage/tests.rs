@@ -5,6 +5,7 @@ use darner_proto::outage::report::StandingKind::{Imported, Private, Public};
 use darner_proto::outage::report::{
     ImageStanding, OutageReport, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
 };
+use darner_proto::outage::runtimes::{RuntimeCover, RuntimeCovers};
 
 use super::*;
 
@@ -243,6 +244,63 @@ fn a_tag_never_steps_back_to_an_earlier_image() {
         let items = forecast(&question(nodes)).items;
         let items = Vec::from_iter(items.iter().map(|it| (it.image == APP, it.cause)));
         assert_eq!(items, [(true, Some(expected)), (false, None)]);
+    }
+}
+
+#[test]
+fn the_newest_private_record_decides_on_one_mirrors_word() {
+    let holder = |id, version| node(id, Some("*"), [holding(APP, Private, version)]);
+    assert_eq!(
+        cause([holder("a", 1), holder("b", 1), holder("c", 2)]),
+        None
+    );
+}
+
+#[test]
+fn the_runtime_with_the_least_cover_decides() {
+    use RuntimeCover::{Bypassed, HeldTags, NeedsDirectory, NeedsFlag, OwnLogin, Unknown};
+    let (unknown, no) = (Some(RuntimeUnknown), Some(RuntimeSettings));
+    // The cause for a tag, that for all names that need no held tag, and a part of the tag's remedy.
+    for (cover, of_tag, of_others, remedy) in [
+        (HeldTags, None, None, ""),
+        (Unknown, unknown, None, "assume_down"),
+        (NeedsDirectory, no, None, "--registry r.test"),
+        (NeedsFlag, no, None, "--held-tags"),
+        (OwnLogin, no, None, "add r.test to assume_down"),
+        (Bypassed, no, no, "--registry r.test"),
+    ] {
+        let host = reporting(node("host", None, []), |it| {
+            it.runtime_covers = RuntimeCovers::for_all(cover);
+        });
+        let item = |standing, host: &ForecastNode| {
+            let nodes = [
+                node("seed", None, [standing]),
+                host.clone(),
+                node("z", None, []),
+            ];
+            forecast(&question(nodes)).items.remove(0)
+        };
+        let tagged = holding(APP, Public, 1);
+        let tag = item(tagged.clone(), &host);
+        assert_eq!(tag.cause, of_tag, "{cover:?}");
+        assert!(tag.why.is_none_or(|it| it.contains(" on host ")));
+        assert!(tag.remedy.unwrap_or_default().contains(remedy));
+
+        let assuming = reporting(host.clone(), |it| {
+            it.assume_down.push("r.test".parse().unwrap())
+        });
+        let untagged = RepositoryStanding {
+            tags: Vec::new(),
+            ..tagged.clone()
+        };
+        for other in [
+            item(tagged.clone(), &assuming),
+            item(untagged, &host),
+            item(holding(APP, Imported, 1), &host),
+        ] {
+            assert_eq!(other.cause, of_others, "{cover:?}");
+        }
+        assert_eq!(item(tagged, &down(host)).cause, None);
     }
 }
 

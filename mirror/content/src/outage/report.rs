@@ -69,6 +69,7 @@ impl ContentService {
         &self,
         stored: &HashMap<Digest, HeldManifest>,
         imports: Vec<RepositoryRecords>,
+        runtime_covers: RuntimeCovers,
     ) -> OutageReport {
         let rules = HolderRules::of(self);
         let private = rules.as_ref().map(|rules| rules.private.store());
@@ -103,7 +104,7 @@ impl ContentService {
             unnamed: scan.unnamed(&repositories),
             repositories,
             is_truncated: false,
-            runtime_covers: RuntimeCovers::default(),
+            runtime_covers,
             takes_tags_from_mirrors: !self.0.resolver.takes_tags_only_from_seeds(),
         };
         report.fit(MAX_REPORT_BYTES);

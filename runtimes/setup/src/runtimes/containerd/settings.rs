@@ -341,7 +341,7 @@ impl ContainerdSettings {
     }
 
     /// The longest list of directories that any release reads in these files.
-    pub(super) fn most_directories(&self) -> Vec<PathBuf> {
+    pub(crate) fn most_directories(&self) -> Vec<PathBuf> {
         let lists = self.rules.iter().filter_map(|&rules| {
             Self {
                 files: self.files.clone(),
