@@ -27,6 +27,7 @@ pub(crate) async fn serve(
     if let Err(refusal) = front.admit_local_get(&method) {
         return refusal.into_response();
     }
+    front.runtime_requests.record_sidecar();
     let registries = timeout(LONGEST_WAIT, front.content.failing_registries()).await;
     let registries = registries.unwrap_or_default();
     let names = Vec::from_iter(registries.iter().map(|it| it.as_str()));

@@ -54,7 +54,7 @@ impl RuntimeRequests {
     }
 
     /// A program on this host has asked for the registries that fail.
-    pub fn record_sidecar(&self) {
+    pub(crate) fn record_sidecar(&self) {
         self.0.lock().sidecar_asked_at = Some(Instant::now());
     }
 

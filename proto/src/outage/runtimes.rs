@@ -9,8 +9,7 @@ use crate::wire;
 /// Further registries count with all others, and the worst of them decides.
 const MAX_REGISTRIES: usize = 256;
 
-/// What the runtimes get of one registry, from the best to the worst. Unless they bypass the mirror, they get digests and imports,
-/// and tags under `assume_down`.
+/// What the runtimes get of one registry, from the best to the worst. Unless they bypass the mirror, they get digests and imports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum RuntimeCover {
     /// They get held tags. So do the clients of a node without a runtime, which use the mirror's plain address.
@@ -22,7 +21,7 @@ pub enum RuntimeCover {
     NeedsDirectory,
     /// Docker, Podman or CRI-O was set up without `--held-tags`.
     NeedsFlag,
-    /// They resolve tags at the registry, with a login that they show no mirror.
+    /// They resolve tags at the registry, with a login that they show no mirror. `assume_down` does not change that.
     OwnLogin,
     Bypassed,
 }

@@ -141,7 +141,7 @@ impl<'a> ClusterReports<'a> {
             .runtime_covers
             .of(registry)
         {
-            RuntimeCover::Bypassed => (RuntimeCover::Bypassed, node),
+            cover @ (RuntimeCover::OwnLogin | RuntimeCover::Bypassed) => (cover, node),
             _ if report.assume_down.contains(registry) => (RuntimeCover::HeldTags, node),
             cover => (cover, node),
         };

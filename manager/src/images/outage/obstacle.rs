@@ -88,7 +88,7 @@ impl Obstacle {
         let registry = repository.split('/').next().unwrap_or_default();
         let node = found.runtime_node.as_ref().map_or("", |it| it.as_str());
         let assume =
-            &*format!("deploy it by digest, or add {registry} to assume_down during an outage");
+            format!("deploy it by digest, or add {registry} to assume_down during an outage");
         let (why, remedy) = match self {
             Self::Blocked => (
                 "the cluster's rules block it",
@@ -143,7 +143,7 @@ impl Obstacle {
                 &*format!(
                     "a runtime on {node} resolves tags at {registry} itself, with its own login"
                 ),
-                assume,
+                "deploy it by digest, or let the mirror resolve these tags: docs/how-to/private-images.md",
             ),
             Self::RuntimeNeedsDirectory => (
                 &*format!(

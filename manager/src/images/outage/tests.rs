@@ -260,13 +260,13 @@ fn the_newest_private_record_decides_on_one_mirrors_word() {
 fn the_runtime_with_the_least_cover_decides() {
     use RuntimeCover::{Bypassed, HeldTags, NeedsDirectory, NeedsFlag, OwnLogin, Unknown};
     let (unknown, no) = (Some(RuntimeUnknown), Some(RuntimeSettings));
-    // The cause for a tag, that for all names that need no held tag, and a part of the tag's remedy.
+    // The cause for a tag, that for digests and imports, and a part of the tag's remedy.
     for (cover, of_tag, of_others, remedy) in [
         (HeldTags, None, None, ""),
         (Unknown, unknown, None, "assume_down"),
         (NeedsDirectory, no, None, "--registry r.test"),
         (NeedsFlag, no, None, "--held-tags"),
-        (OwnLogin, no, None, "add r.test to assume_down"),
+        (OwnLogin, no, None, "by digest"),
         (Bypassed, no, no, "--registry r.test"),
     ] {
         let host = reporting(node("host", None, []), |it| {
@@ -289,12 +289,13 @@ fn the_runtime_with_the_least_cover_decides() {
         let assuming = reporting(host.clone(), |it| {
             it.assume_down.push("r.test".parse().unwrap())
         });
+        let of_assumed = of_tag.filter(|_| cover >= OwnLogin);
+        assert_eq!(item(tagged.clone(), &assuming).cause, of_assumed);
         let untagged = RepositoryStanding {
             tags: Vec::new(),
             ..tagged.clone()
         };
         for other in [
-            item(tagged.clone(), &assuming),
             item(untagged, &host),
             item(holding(APP, Imported, 1), &host),
         ] {
