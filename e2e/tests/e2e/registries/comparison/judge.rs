@@ -650,28 +650,16 @@ fn check_tag_in_outage(
     if current == Some(digest) {
         return Ok(());
     }
-    // In a repository without public content, a grant covers what the registry has named to any account.
-    let has_outage_grant = pull.given(step, OUTAGE_GRANT_LIFETIME).next().is_some()
-        && !pull.log.iter().any(|entry| {
-            is_of_node(entry) && entry.repository == pull.repository && entry.is_public
-        });
-    let known = verdicts().rfind(|(_, entry)| {
-        entry.digest == Some(digest) && (entry.is_public || is_own(entry) || has_outage_grant)
-    });
+    let known = verdicts().rfind(|(_, entry)| entry.digest == Some(digest) && entry.is_public);
     let Some((known_at, known)) = known else {
-        return fail("with a digest that was neither public nor given to this client");
+        return fail("with a digest that was not public");
     };
-    let is_fresh = if known.is_public {
-        pull.is_within(OUTAGE_PUBLIC_LIFETIME, known)
-    } else {
-        has_outage_grant || pull.is_within(OUTAGE_GRANT_LIFETIME, known)
-    };
-    if !is_fresh {
+    if !pull.is_within(OUTAGE_PUBLIC_LIFETIME, known) {
         return fail("after its lifetime");
     }
     let seen_here = || verdicts().filter(|(_, entry)| entry.sender == pull.node);
     let is_outdated = seen_here().any(|(at, entry)| {
-        let concerns_client = is_own(entry) || known.is_public && entry.requester.is_anonymous();
+        let concerns_client = is_own(entry) || entry.requester.is_anonymous();
         // A look-up goes on after a stale reply, and may still get an answer during the pull.
         at > known_at
             && entry.time <= step.replied_at
@@ -694,7 +682,7 @@ fn check_tag_in_outage(
         pull.state
             .is_public(pull.repository, &step.request.wanted, it)
     });
-    if known.is_public && !pull.requester().is_anonymous() && has_other_view && !sees_public_image {
+    if !pull.requester().is_anonymous() && has_other_view && !sees_public_image {
         return fail("with the anonymous view, although it has shown credentials another digest");
     }
     Ok(())

@@ -168,11 +168,10 @@ fn other_content_of_the_repository_renews_a_public_blob_but_no_manifest() {
 }
 
 #[test]
-fn a_stale_tag_expires_after_a_day_or_if_private_an_hour() {
-    for (account, minutes) in [(PUBLIC, 24 * 60), (PRIVATE, 60)] {
-        let history = MadeUpHistory::new(account, Wanted::tag("v1"));
-        history.assert_ends(RuleException::StaleTagInOutage, minutes, &outage());
-    }
+fn a_stale_tag_must_be_public_and_expires_after_a_day() {
+    let history = |account| MadeUpHistory::new(account, Wanted::tag("v1"));
+    history(PUBLIC).assert_ends(RuleException::StaleTagInOutage, 24 * 60, &outage());
+    assert_eq!(history(PRIVATE).pull(MINUTE, &outage()).violations.len(), 1);
 }
 
 #[test]
