@@ -3,6 +3,7 @@
 //! - A manifest may contain its config. The node stores it from there.
 //! - A runtime skips the layers that it has unpacked for another image, also if that image has them compressed differently. If no
 //!   node has such a blob, the repository's first owner fetches it.
+//! - containerd fetches tar layers only to unpack them, so it skips those of an artifact. The owner fetches them too.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_store::{ContentStore, Senders};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
+use darner_proto::oci::media_type::{DOCKER_CONFIG, OCI_CONFIG};
 use darner_proto::oci::{DescriptorKind, Manifest, diff_ids, inline_config};
 use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
 use tokio::time::{Instant, sleep};
@@ -53,14 +55,17 @@ impl ContentService {
         }
         let missing = self.layers_on_no_node(&image).await;
         (!missing.is_empty()).then_some(())?;
-        let store = parts.store.clone();
-        let skipped = tokio::task::spawn_blocking(move || repacked_layers(&store, manifest));
-        for layer in skipped
-            .await
-            .ok()?
-            .into_iter()
-            .filter(|it| missing.contains(it))
-        {
+        let is_artifact = ![OCI_CONFIG, DOCKER_CONFIG].contains(&&*image.config()?.media_type);
+        let (store, in_runtime) = (parts.store.clone(), self.0.outage.runtime().path(&manifest));
+        let skipped = tokio::task::spawn_blocking(move || {
+            // Other clients may only look at an artifact's manifest.
+            if is_artifact && in_runtime.is_some_and(|it| it.exists()) {
+                missing
+            } else {
+                &repacked_layers(&store, manifest) & &missing
+            }
+        });
+        for layer in skipped.await.ok()? {
             let name =
                 ResolveRequest::new(repository, &ResolveTarget::Blob(layer), ResolveMode::Held);
             match self.owners_of(repository).first() {

@@ -26,6 +26,7 @@ use darner_mirror_resolve::names::{
 use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
+use darner_proto::oci::media_type::{DOCKER_CONFIG, OCI_CONFIG};
 use darner_proto::peer::ResolveTarget;
 use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
@@ -40,10 +41,7 @@ use super::{RuntimeContent, open};
 
 /// Only these configurations name the content of every layer. That of an artifact is often empty, and the same in
 /// public and private repositories.
-const IMAGE_CONFIGS: [&str; 2] = [
-    "application/vnd.oci.image.config.v1+json",
-    "application/vnd.docker.container.image.v1+json",
-];
+const IMAGE_CONFIGS: [&str; 2] = [OCI_CONFIG, DOCKER_CONFIG];
 /// Between requests, since all nodes of a new cluster start at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// For requests that got no response.

@@ -160,3 +160,38 @@ async fn a_registrys_limit_on_downloads_does_not_stop_the_clients_layers() {
         assert!(refusals <= 4, "{refusals} refusals at a limit of {limit}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_layers_of_an_artifact_are_fetched_only_if_containerd_has_its_manifest() {
+    let (fake, runtime) = (MockRegistry::start(), tempfile::tempdir().unwrap());
+    let blobs = runtime.path().join("blobs/sha256");
+    std::fs::create_dir_all(&blobs).unwrap();
+    let [inspected, pulled] = ["inspected", "pulled"].map(|tag| {
+        let layer = fake.put("a", LAYER, tag.as_bytes());
+        let config = Digest::sha256(b"{}").to_string();
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": MANIFEST,
+            "config": {"mediaType": "application/vnd.oci.empty.v1+json", "digest": config, "size": 2, "data": "e30="},
+            "layers": [{"mediaType": LAYER, "digest": layer.to_string(), "size": tag.len()}],
+        });
+        let digest = fake.put("a", MANIFEST, manifest.to_string().as_bytes());
+        fake.tag("a", tag, digest);
+        if tag == "pulled" {
+            std::fs::write(blobs.join(digest.hex()), manifest.to_string()).unwrap();
+        }
+        format!("GET /v2/a/blobs/{layer}")
+    });
+    let folder = Some(runtime.path().to_owned());
+    let front = RegistryFront::with(&fake, |it| it.store.runtime_content = folder).await;
+    for tag in ["inspected", "pulled"] {
+        let manifest = front.get(&format!("/v2/a/manifests/{tag}")).await;
+        assert_eq!(manifest.status(), 200);
+    }
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while fake.asked(&pulled) == 0 {
+        assert!(Instant::now() < deadline, "the layer is not fetched");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(fake.asked(&inspected), 0);
+}

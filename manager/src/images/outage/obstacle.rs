@@ -143,7 +143,7 @@ impl Obstacle {
                 &*format!(
                     "a runtime on {node} resolves tags at {registry} itself, with its own login"
                 ),
-                "deploy it by digest, or let the mirror resolve these tags: docs/how-to/private-images.md",
+                "deploy it by digest; for containerd, use imagePullSecrets instead of a login in its config",
             ),
             Self::RuntimeNeedsDirectory => (
                 &*format!(

@@ -109,7 +109,7 @@ impl RuntimeView {
         self.files.contains(digest)
     }
 
-    pub(super) fn path(&self, digest: &Digest) -> Option<PathBuf> {
+    pub(crate) fn path(&self, digest: &Digest) -> Option<PathBuf> {
         Some(self.folder.as_ref()?.join(digest.hex()))
     }
 
