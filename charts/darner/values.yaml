@@ -344,7 +344,8 @@ mirror:
     - operator: Exists
   containerd:
     # Maintains <certsDir>/_default/hosts.toml on each node while its mirror runs, so that containerd tries the mirror
-    # first for every registry.
+    # first for every registry. For tags in an outage, it also keeps a directory for each built-in registry and each one in
+    # `upstreams`, and for any other while that fails.
     configure: true
     # The directory of hosts.toml files, and the only one that the sidecar can write to. auto: when the pod starts, the init
     # container finds it in /etc/containerd, or in that directory of k3s or RKE2. docs/security.md lists the mounts.

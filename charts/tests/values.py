@@ -322,6 +322,12 @@ def long_running_containers_get_only_what_they_need() -> None:
         assert [path for path, is_read_only in sidecar if not is_read_only] == [expected]
 
 
+def the_sidecar_gets_the_upstreams_that_are_registries() -> None:
+    upstreams = ("[0].name=a.test:5000", "[0].url=http://a.test:5000", "[1].name=*.b.test", "[2].name=huggingface.co")
+    sidecar = pod_of(render(*(f"--set=upstreams{it}" for it in upstreams))[MIRROR])["containers"][1]
+    assert [it for it in sidecar["args"] if it.startswith("--registry")] == ["--registry=a.test:5000"]
+
+
 def mirrors_read_the_nodes_name_servers() -> None:
     path = "/run/darner-dns/resolv.conf"
     pod = pod_of(render()[MIRROR])
@@ -457,6 +463,7 @@ only_pull_events_let_the_manager_read_events()
 the_test_runs_beside_the_mirrors_and_only_reads()
 platforms_need_no_directory_in_etc()
 long_running_containers_get_only_what_they_need()
+the_sidecar_gets_the_upstreams_that_are_registries()
 mirrors_read_the_nodes_name_servers()
 mirrors_mount_the_nodes_ca_bundle_through_a_link()
 fast_unpacking_costs_no_node_its_mirror()

@@ -17,6 +17,7 @@ use darner_setup::{
 
 pub(crate) mod authorities;
 pub(crate) mod covers;
+mod failing_registries;
 mod mirror_authority;
 pub(crate) mod mirror_upstreams;
 mod node;
@@ -66,6 +67,10 @@ pub(crate) struct SetupArgs {
     /// Set up only the registries given with --registry
     #[arg(long, requires = "registries")]
     only: bool,
+    /// Give Docker, Podman and CRI-O held tags in an outage too. The mirror cannot see their images, so a held tag may replace a
+    /// newer image
+    #[arg(long)]
+    held_tags: bool,
     /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same hosts;
     /// `darner teardown` removes it again
     #[arg(long)]
@@ -169,6 +174,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         registries,
         same_for_all: args.same_for_all,
         only: args.only,
+        held_tags: args.held_tags,
         adopt: if args.adopt {
             Adoption::All
         } else {

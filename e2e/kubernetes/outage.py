@@ -1,7 +1,8 @@
-"""The scene of docs/how-to/outages.md: a cluster that grows while its registries and its scheduler are down."""
+"""The scenes of docs/how-to/outages.md: a cluster that grows while its registries are down."""
 
 import json
 import re
+import subprocess
 import time
 
 from cluster import PRIVATE, Cluster, Node, run, wait_for
@@ -11,6 +12,8 @@ from without_registry import add_node_with, export_node_images
 
 PUBLIC_NAME = "docker.io/library/shop:1"
 PRIVATE_NAME = f"{PRIVATE}/team/orders:1"
+# The company's registries. Only the second is in the chart's `upstreams`.
+UNNAMED, NAMED = "registry.example.com", "private.example.com"
 LAYER_MEGABYTES = 5
 TIMEOUT = 180
 # The guide's promise for both commands.
@@ -114,3 +117,53 @@ def outage(cluster: Cluster) -> None:
     cluster.remove_node(new)
     cluster.remove_node(further)
     uninstall()
+
+
+def directories(node: Node) -> set[str]:
+    return {it.parent.name for it in (node.disk / "etc/containerd/certs.d").glob("*/hosts.toml")}
+
+
+def company_outage(cluster: Cluster) -> None:
+    """In an outage, a new node gets a company's tag: at the first attempt if the chart names its registry, or later."""
+    create_team()
+    upstream = f"--set=upstreams[0].name={NAMED},upstreams[0].url=https://{NAMED}"
+    helm("install", "--create-namespace", "--set=seed.replicas=0", upstream, *VALUES)
+    unnamed, named = f"{UNNAMED}/team/billing:1", f"{NAMED}/team/search:1"
+    for name in (unnamed, named):
+        cluster.push(name, LAYER_MEGABYTES)
+    for node in cluster.nodes:
+        wait_for(f"the sidecar on {node.name}", TIMEOUT, lambda node=node: "_default" in directories(node))
+        node.pull(unnamed)
+        node.pull(named)
+        assert directories(node) & {"docker.io", NAMED, UNNAMED} == {"docker.io", NAMED}
+
+    def image_id(node: Node) -> str:
+        return node.crictl("images", "--quiet", unnamed, stderr=subprocess.DEVNULL).strip()
+
+    old = cluster.nodes[0]
+    node_images = export_node_images(old)
+    cluster.registry.kill()
+    cluster.registry.wait()
+    try:
+        new = add_mirrored_node(cluster, node_images)
+        wait_for("the new node's sidecar", TIMEOUT, lambda: "_default" in directories(new))
+        new.pull(named)
+        assert UNNAMED not in directories(new)
+        run_on(new, [unnamed])
+        assert image_id(new) == image_id(old)
+        assert UNNAMED in directories(new) and UNNAMED not in directories(old)
+        assert served(new) > 2 * LAYER_MEGABYTES * 1_000_000, "the images have not come through the new node's mirror"
+        assert metric(new, 'darner_degraded{part="hosts_toml"}') == metric(new, 'darner_degraded{part="runtime"}') == 0
+    finally:
+        cluster.start_registry()
+    team("delete", "deployment/shop")
+    is_back = ("curl", "--silent", "--cacert", "/etc/node/registry.pem", f"https://{UNNAMED}/v2/")
+    wait_for("the registry", TIMEOUT, lambda: "{}" in new.run(*is_back, check=False))
+    cluster.push(unnamed)
+    new.pull(unnamed)
+    assert image_id(new) != image_id(old), "the held image while the registry works"
+    cluster.remove_node(new)
+    uninstall()
+
+
+SCENES = [outage, company_outage]

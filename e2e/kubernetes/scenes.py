@@ -287,9 +287,11 @@ def cluster_dns_down(cluster):
 def host_file(cluster):
     """The mirror restores a deleted hosts.toml. It reports a registry directory that shadows it, and stays ready."""
     healthy, shadowed = cluster.nodes
-    host_files(healthy)[0].unlink()
-    wait_for("the restored hosts.toml", 15, lambda: host_files(healthy))
-    (shadowed.disk / "etc/containerd/certs.d/quay.io").mkdir()
+    default = healthy.disk / "etc/containerd/certs.d/_default/hosts.toml"
+    default.unlink()
+    wait_for("the restored hosts.toml", 15, default.exists)
+    # This leaves an empty directory.
+    (shadowed.disk / "etc/containerd/certs.d/quay.io/hosts.toml").unlink()
     wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="hosts_toml"}') == 1)
     assert metric(healthy, 'darner_degraded{part="hosts_toml"}') == 0
     rolled_out()
@@ -553,7 +555,7 @@ def upgrade_from_0_6(cluster: Cluster) -> None:
         starts.uninstall()
 
 
-scenes += [helm_versions.helm_versions, outage.outage, without_registry.imports, relay.relay, build_pods.build_pods]
+scenes += [helm_versions.helm_versions, *outage.SCENES, without_registry.imports, relay.relay, build_pods.build_pods]
 scenes += platforms.SCENES + waits.SCENES + fast_unpack.SCENES + outside_hosts.SCENES
 scenes += starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
 

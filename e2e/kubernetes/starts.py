@@ -300,7 +300,7 @@ def broken_mirror(cluster: Cluster) -> None:
     """The taint stays until its timeout if there is no mirror. One registry that bypasses the mirror does not keep it."""
     install(cluster)
     bypassed, without = cluster.nodes[:2]
-    shadow = bypassed.disk / "etc/containerd/certs.d/quay.io"
+    shadow = bypassed.disk / "etc/containerd/certs.d/own.test"
     shadow.mkdir()
     helm("upgrade", f"--values={VALUES_FILE}", "--set=startupTaint.timeout=3s", seconds=TIMEOUT)
     # Only one node's mirror gets the wrong image.
@@ -310,7 +310,7 @@ def broken_mirror(cluster: Cluster) -> None:
     def readiness(node: Node) -> str:
         return run("curl", "--silent", "--max-time", "5", f"http://{node.address}:7430/readyz", check=False)
 
-    wait_for("broken mirrors", TIMEOUT, lambda: "quay.io" in readiness(bypassed) and not readiness(without))
+    wait_for("broken mirrors", TIMEOUT, lambda: "own.test" in readiness(bypassed) and not readiness(without))
     run("kubectl", "taint", "nodes", bypassed.name, without.name, f"{TAINT}:NoSchedule")
     cluster.push("docker.io/team/anyway:1")
     apply(pod("anyway", ["team/anyway:1"], nodeSelector={"kubernetes.io/hostname": without.name}))

@@ -210,6 +210,11 @@ spec:
             {{- if ne (get (include "darner.dottedSettings" $.Values.mirror.settings | fromJson) "registry.tls") "false" }}
             - --ca=/run/darner-ca/authority.pem
             {{- end }}
+            {{- range $.Values.upstreams }}
+            {{- if not (or (contains "*" .name) (eq .name "huggingface.co")) }}
+            - --registry={{ .name }}
+            {{- end }}
+            {{- end }}
           volumeMounts:
             # The init container's copy. The node's directories that may change while the pod runs are mounted over it.
             - { name: node-copy, mountPath: /host }

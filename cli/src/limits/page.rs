@@ -58,6 +58,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("registries without their own entry that a node counts by name", count(mirror::upstream::MAX_NAMED_HOSTS), "further ones count together, as `*` or under their pattern"),
         ("registries that a node reports to the manager", count(darner_proto::figures::MAX_UPSTREAMS), "further ones are only in its metrics; with long names, those beyond 16"),
         ("names of held images that a node [confirms](../how-to/outages.md#limits) in an hour", count(mirror::upstream::MAX_RENEWALS_PER_ROUND), "the longest unconfirmed come first, and the others wait; all are served in an outage"),
+        ("failing registries for which the chart's sidecar makes [a directory](../how-to/runtimes.md#containerd)", count(darner_setup::MAX_FAILING_REGISTRIES), "the tags of further ones fail"),
         ("sites that a relay lists", count(darner_proto::sites::MAX_SITES), "further ones are served, and count only in `darner savings`"),
         ("redirects of a registry", count(mirror::upstream::MAX_REDIRECTS), "503, or 404 for a blob; the log has the limit"),
         ("redirects of a file's server", count(mirror::files::MAX_REDIRECTS), "the download fails"),

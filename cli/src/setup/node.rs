@@ -1,13 +1,17 @@
 //! Runs the commands of a mirror's pod, once or until the pod ends.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
-use darner_setup::{NodeCommand, NodeError};
+use darner_setup::{FailingRegistries, NodeCommand, NodeError};
+use futures_util::{Stream, StreamExt as _};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
 
-use super::mirror_upstreams;
+use super::{failing_registries, mirror_upstreams};
 use crate::run::{say, say_lines, show};
 
 /// The interval of `--keep`.
@@ -21,13 +25,13 @@ pub(super) async fn run(command: &NodeCommand) -> anyhow::Result<String> {
     if command.repeats() {
         repeat(command).await
     } else {
-        Ok(run_once(command).await?)
+        Ok(run_once(command, &[]).await?)
     }
 }
 
-async fn run_once(command: &NodeCommand) -> Result<String, NodeError> {
+async fn run_once(command: &NodeCommand, failing: &[RegistryName]) -> Result<String, NodeError> {
     let warn = |error: &NodeError| say(format_args!("warning: {}", with_causes(error)));
-    command.run(mirror_upstreams::ask, warn).await
+    command.run(failing, mirror_upstreams::ask, warn).await
 }
 
 /// Repeats the command until SIGTERM or a stale mount, and prints the output whenever it changes.
@@ -36,6 +40,9 @@ async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
         signal(SignalKind::terminate()).context("signal handlers cannot be installed")?;
     let mut before = String::new();
     let mounts = command.mounts();
+    let mut failing = FailingRegistries::default();
+    failing.update(Some(&command.earlier_failing()), Instant::now());
+    let mut lists = pin!(failing_registries::lists(command));
     loop {
         if command.mounts() != mounts {
             say(format_args!(
@@ -43,9 +50,10 @@ async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
             ));
             return Ok(command.end()?);
         }
+        let names = failing.names();
         let done = tokio::select! {
             _ = terminate.recv() => return Ok(command.end()?),
-            done = run_once(command) => done,
+            done = run_once(command, &names) => done,
         };
         let interval = match done {
             Err(NodeError::WithoutAuthority(_)) => AUTHORITY_INTERVAL,
@@ -67,6 +75,19 @@ async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
         tokio::select! {
             _ = terminate.recv() => return Ok(command.end()?),
             () = tokio::time::sleep(interval) => {}
+            () = next_change(&mut failing, &mut lists) => {}
+        }
+    }
+}
+
+/// Ends when the mirror's lists have added or removed a registry. If it is cancelled, the open request stays in `lists`.
+async fn next_change(
+    failing: &mut FailingRegistries,
+    lists: &mut (impl Stream<Item = Option<Vec<String>>> + Unpin),
+) {
+    while let Some(listed) = lists.next().await {
+        if failing.update(listed.as_deref(), Instant::now()) {
+            return;
         }
     }
 }

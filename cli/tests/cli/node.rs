@@ -1,6 +1,8 @@
 //! Commands that run in a pod and act on its node.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -31,22 +33,76 @@ fn wait_for(path: &Path) -> String {
     }
 }
 
+fn hosts_file(certs: &Path, mirror: &TcpListener, arguments: &[&str]) -> Command {
+    let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
+    command.args(["setup", "hosts-file", "--certs-dir"]);
+    command.arg(certs).args(arguments).stdout(Stdio::null());
+    command.arg(format!("--mirror=http://{}", mirror.local_addr().unwrap()));
+    command
+}
+
+/// Responds to the next request, which must be for the failing registries. `status` may end with headers.
+fn respond(mirror: &TcpListener, status: &str, body: &str) {
+    let (mut stream, _) = mirror.accept().unwrap();
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let head = Vec::from_iter(lines.take_while(|it| !it.is_empty()));
+    assert_eq!(head[0], "GET /failing-registries HTTP/1.1");
+    let length = body.len();
+    // The command stops reading a body that is too large.
+    let _ = write!(
+        stream,
+        "HTTP/1.1 {status}\r\ncontent-length: {length}\r\n\r\n{body}"
+    );
+}
+
+#[test]
+fn a_failing_registry_gets_a_directory_that_outlasts_the_mirror_and_the_command() {
+    let certs = tempfile::tempdir().unwrap();
+    let file = |name: &str| certs.path().join(name).join("hosts.toml");
+    let start = |mirror: &TcpListener| {
+        HostFilesProcess(
+            hosts_file(certs.path(), mirror, &["--keep"])
+                .spawn()
+                .unwrap(),
+        )
+    };
+    let mirror = TcpListener::bind("127.0.0.1:0").unwrap();
+    let process = start(&mirror);
+    let unwanted = r#"{"registries":["unwanted.test"]}"#;
+    respond(
+        &mirror,
+        "307 Temporary Redirect\r\nlocation: /elsewhere",
+        unwanted,
+    );
+    respond(&mirror, "200 OK", &(" ".repeat(2 << 20) + unwanted));
+    respond(
+        &mirror,
+        "200 OK",
+        r#"{"registries":["../outside","a.test"]}"#,
+    );
+    wait_for(&file("a.test"));
+    assert!(!file("unwanted.test").exists() && !file("../outside").exists());
+    drop(process);
+
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    fs::remove_dir_all(certs.path().join("_default")).unwrap();
+    let _process = start(&silent);
+    wait_for(&file("_default"));
+    assert!(file("a.test").exists());
+}
+
 #[test]
 fn host_files_are_maintained_until_teardown() {
     let certs = tempfile::tempdir().unwrap();
-    let hosts_file = |arguments: &[&str]| {
-        let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
-        command.args(["setup", "hosts-file", "--certs-dir"]);
-        command
-            .arg(certs.path())
-            .args(arguments)
-            .stdout(Stdio::null());
-        command
-    };
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let hosts_file = |arguments: &[&str]| hosts_file(certs.path(), &silent, arguments);
     let mut process = HostFilesProcess(hosts_file(&["--keep", "--adopt"]).spawn().unwrap());
     let default_hosts = certs.path().join("_default/hosts.toml");
     let written = wait_for(&default_hosts);
-    assert!(written.contains("http://127.0.0.1:7420"), "{written}");
+    assert!(
+        written.contains(&silent.local_addr().unwrap().to_string()),
+        "{written}"
+    );
     fs::remove_dir_all(certs.path().join("_default")).unwrap();
     assert_eq!(wait_for(&default_hosts), written);
     kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();

@@ -3,6 +3,7 @@
 //! ```text
 //! checks --> runtimes       versions, mirror configuration
 //!        |     |--> fallback    what they do without the mirror
+//!        |     |--> hidden_files   what darner's hosts.toml files hide
 //!        |     '--> proxies     proxies between them and the mirror
 //!        |--> snapshotters   those that read layers past the mirror
 //!        |--> unpacking      what slows containerd's unpacking
@@ -16,6 +17,7 @@ use std::path::Path;
 use darner_service::kubernetes::NodeStatus;
 
 mod fallback;
+mod hidden_files;
 mod proxies;
 mod runtimes;
 mod snapshotters;

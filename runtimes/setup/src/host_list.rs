@@ -11,7 +11,7 @@ use toml::{Spanned, Table, Value};
 
 use crate::edit::EditError;
 use crate::edit::hosts::{self, AddedTables, DIAL_TIMEOUT, HostFields};
-use crate::mirror_entries::{FIRST, REDIRECT};
+use crate::mirror_entries::FIRST;
 use crate::options::MirrorUpstream;
 
 pub(crate) const HOSTS_FILE: &str = "hosts.toml";
@@ -157,13 +157,18 @@ impl HostList {
             .collect()
     }
 
-    /// The files in the directory itself that the last host uses.
-    pub(crate) fn files_beside(&self) -> Vec<&Path> {
-        self.last
-            .files()
-            .into_iter()
-            .filter(|file| file.is_relative())
-            .collect()
+    /// The certificates and keys that the last host uses.
+    pub(crate) fn files(&self) -> Vec<&Path> {
+        self.last.files()
+    }
+
+    /// Whether it has the hosts and settings of `source`, apart from its certificates.
+    pub(crate) fn repeats(&self, source: &Self) -> bool {
+        let has = |url| self.hosts().any(|(own, _)| own == Some(url));
+        let skips = |list: &Self| list.last.skip_verify == Some(true);
+        source.hosts().all(|(url, _)| url.is_none_or(has))
+            && (skips(self) || !skips(source))
+            && !source.has_headers()
     }
 
     /// Whether it names nothing but `registry` itself and its authorities.
@@ -274,36 +279,46 @@ impl HostList {
         urls.any(|url| host_of(url) == host)
     }
 
-    /// The mirror's two entries for the directory of `registry`.
+    /// The mirror's two entries around the hosts of `registry`.
     ///
-    /// containerd follows a redirect with the first entry's settings, so without the certificates in `_default`.  On plain
-    /// HTTP, naming them there would make containerd fall back to plain HTTP for the registry too.
+    /// containerd fills in a registry's name only after all tables. So `_default` cannot have it between two entries, and gets only
+    /// the first.
     pub(crate) fn mirror_tables(
         &self,
         registry: &str,
         mirror: &str,
         fields: &HostFields,
     ) -> AddedTables {
-        let entry = |path| hosts::table(&format!("{mirror}{path}"), fields);
+        let mut added = AddedTables::only(&format!("{mirror}{FIRST}"), fields);
         if registry == DEFAULT_DIRECTORY {
-            return AddedTables {
-                before: entry(REDIRECT) + &entry(""),
-                after: String::new(),
-            };
+            return added;
         }
-        AddedTables {
-            before: entry(FIRST),
-            after: self.server_table(registry).unwrap_or_default() + &entry(""),
+        if let Some(table) = self.server_table(registry) {
+            added.root = self.root_for_pushes(registry);
+            added.after = table;
         }
+        added.after += &hosts::table(mirror, fields);
+        added
+    }
+
+    /// The keys that leave only pushes to the root. containerd ignores the root's capabilities unless it has a `server`.
+    fn root_for_pushes(&self, registry: &str) -> String {
+        let mut keys = String::new();
+        if self.server.is_none() {
+            let has_whole_path = self.last.override_path == Some(true);
+            let api = if has_whole_path { "/v2" } else { "" };
+            keys += &format!("server = {}\n", Value::from(default_url(registry) + api));
+            if is_unverified(registry) {
+                keys += "skip_verify = true\n";
+            }
+        }
+        keys + "capabilities = [\"push\"]\n"
     }
 
     /// containerd asks `server` after all tables, so this table repeats it before the mirror's second entry. `None` if it serves
     /// no pulls, or has such a table.
     fn server_table(&self, registry: &str) -> Option<String> {
-        let mut entry = HostEntry {
-            capabilities: Some(vec!["pull".to_owned(), "resolve".to_owned()]),
-            ..self.last.clone()
-        };
+        let mut entry = self.last.clone();
         entry
             .dial_timeout
             .get_or_insert_with(|| DIAL_TIMEOUT.to_owned());
@@ -311,10 +326,11 @@ impl HostList {
             Some(_) if !self.last.can("resolve") => return None,
             Some(server) => server.clone(),
             None => {
-                // containerd checks no certificate on loopback.
-                if is_loopback(registry) && !registry.ends_with(":80") {
+                if is_unverified(registry) {
                     entry.skip_verify = Some(true);
                 }
+                // A list of all capabilities would need `referrers`, for which older releases refuse the whole file.
+                entry.capabilities = None;
                 entry.override_path = None;
                 default_url(registry)
             }
@@ -346,6 +362,7 @@ impl HostList {
             .as_deref()
             .map(|url| format!("server = {}\n", Value::from(url)));
         let mut text = server.unwrap_or_default() + &self.last.text("");
+        text += added.root_for(&text);
         if self.tables.as_ref().is_some_and(Vec::is_empty) {
             text += "[host]\n";
         }
@@ -441,6 +458,11 @@ pub(crate) fn default_url(registry: &str) -> String {
     let is_plain = is_loopback(registry) && has_other_port;
     let scheme = if is_plain { "http" } else { "https" };
     format!("{scheme}://{}", own_host(registry))
+}
+
+/// containerd checks no certificate of a registry on loopback.
+fn is_unverified(registry: &str) -> bool {
+    is_loopback(registry) && !registry.ends_with(":80")
 }
 
 fn is_loopback(registry: &str) -> bool {
@@ -548,7 +570,7 @@ mod tests {
         let copied = HostList::parse(&list.text_with(&added)).unwrap();
         let adopted = HostList::parse(&hosts::adopt(text, "m", &added).unwrap()).unwrap();
         assert_eq!(copied, adopted);
-        assert_eq!((&adopted.server, &adopted.last), (&list.server, &list.last));
+        assert_eq!(adopted.last.files(), list.last.files());
         let tables = adopted.tables.unwrap().into_iter().map(|(url, entry)| {
             let files = entry
                 .files()
@@ -594,7 +616,40 @@ mod tests {
             let expected = [&["m/first"], between, &["m"]].concat();
             assert_eq!(tables(registry, text), expected, "{text}");
         }
-        assert_eq!(tables(DEFAULT_DIRECTORY, "ca = 'a'"), ["m/redirect", "m"]);
+        assert_eq!(tables(DEFAULT_DIRECTORY, "ca = 'a'"), ["m/first"]);
+    }
+
+    #[test]
+    fn the_root_is_left_only_with_pushes_unless_it_has_capabilities_of_its_own() {
+        for (registry, text, server, is_for_pulls) in [
+            ("docker.io", "", Some("https://registry-1.docker.io"), false),
+            ("r.test", "[host]", Some("https://r.test"), false),
+            ("r.test", "server = 'c.test'", Some("c.test"), false),
+            (
+                "r.test",
+                "override_path = true",
+                Some("https://r.test/v2"),
+                false,
+            ),
+            (
+                "r.test",
+                "server = 'r.test'\ncapabilities = ['pull', 'resolve']",
+                Some("r.test"),
+                true,
+            ),
+            (DEFAULT_DIRECTORY, "", None, true),
+        ] {
+            let list = HostList::parse(text).unwrap();
+            let added = list.mirror_tables(registry, "m", &HostFields::default());
+            let adopted = hosts::adopt(text, "m", &added).unwrap();
+            assert_eq!(hosts::strip(&adopted).unwrap(), text);
+            for written in [list.text_with(&added), adopted] {
+                let found = HostList::parse(&written).unwrap();
+                assert_eq!(found.server.as_deref(), server, "{written}");
+                assert_eq!(found.last.can("pull"), is_for_pulls, "{written}");
+                assert_eq!(found.last.can("push"), list.last.can("push"), "{written}");
+            }
+        }
     }
 
     #[test]

@@ -7,10 +7,13 @@
 //! mirror also reads. The mirror needs `[runtimes] host_root`.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use darner_proto::name::RegistryName;
+use darner_service::config::KNOWN;
 
 use crate::authority;
 use crate::certs_dir::CertsDirArgs;
@@ -20,6 +23,7 @@ use crate::error::NodeError;
 use crate::host::{FileState, HostRoot};
 use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
 use crate::journal::{JournalDirectory, SetupJournal};
+use crate::mirror_entries::FIRST;
 use crate::node::{mirror_url, write};
 use crate::node_copy;
 use crate::node_files::SidecarMounts;
@@ -30,12 +34,14 @@ use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::host_directories::HostsRoot;
 use crate::runtimes::containerd::host_files::{HostFilePlan, HostFilePlanner};
 use crate::session::JOURNAL;
-use crate::step::FileStep;
+use crate::step::{FileStep, partial};
 
 #[cfg(test)]
 mod tests;
 
 const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
+/// A new directory has this name, which no registry can have, until its file is complete.
+const NEW_DIRECTORY: &str = "_directory";
 /// containerd reads a `hosts.toml` and then the CA that it names, and fails the pull if that is missing. So the CA is
 /// removed this long after the last such file.
 const CA_REMOVAL_DELAY: Duration = Duration::from_secs(1);
@@ -46,6 +52,9 @@ const CA_REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// reads the file at every pull and needs no restart. It does not apply to registries with a
 /// directory of their own: the command lists those that do not use the mirror, unless --adopt adds
 /// the mirror to their files. Certificates and hosts.toml files that the new file would hide stay in effect.
+///
+/// Held tags in an outage need a registry's own directory. The command makes one for the built-in registries and for
+/// --registry. With --keep, it also makes one for any other registry while that fails.
 #[derive(Debug, Args)]
 pub struct HostsFile {
     #[command(flatten)]
@@ -62,6 +71,9 @@ pub struct HostsFile {
     /// URL of the mirror
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = mirror_url)]
     mirror: String,
+    /// A registry that always has its own directory, like the built-in ones; may be repeated
+    #[arg(long, value_name = "HOST")]
+    registry: Vec<RegistryName>,
     /// Use TLS with the CA certificate in this file, once it exists; a mirror writes /run/darner-ca/authority.pem
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
@@ -90,9 +102,10 @@ impl HostsFile {
     /// Brings the files up to date, and returns the output.
     pub(crate) async fn run(
         &self,
+        failing: &[RegistryName],
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
     ) -> Result<String, NodeError> {
-        let done = self.write_files(ask_mirror).await;
+        let done = self.write_files(failing, ask_mirror).await;
         let copied = self.copy_to.as_ref().map_or(Ok(()), |copy| {
             let failure = match &done {
                 Err(NodeError::File { path, source }) if path.starts_with(self.own_root().path) => {
@@ -108,6 +121,7 @@ impl HostsFile {
 
     async fn write_files(
         &self,
+        failing: &[RegistryName],
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
     ) -> Result<String, NodeError> {
         let own = self.own_root();
@@ -127,7 +141,8 @@ impl HostsFile {
         if let Some(TargetFile { path, edit }) = options.ca_in(&own.path) {
             self.update(&own.host, &path, Some(&edit))?;
         }
-        let plan = self.plan(options, &own, &later, ask_mirror).await;
+        let covered = self.covered(&own, failing);
+        let plan = self.plan(options, &own, &later, &covered, ask_mirror).await;
         let path = own.directory_of(DEFAULT_DIRECTORY).file();
         let before = own.host.text(&path);
         // Without --adopt, the lines and files of a `darner setup` on the node stay.
@@ -135,8 +150,13 @@ impl HostsFile {
             text.starts_with(HEADING) || (!text.starts_with(OURS) && self.is_named_in(text))
         };
         self.clear(&own, &plan.files, is_stale)?;
+        let mut has_changed = false;
         for TargetFile { path, edit } in &plan.files {
-            self.update(&own.host, path, Some(edit))?;
+            has_changed |= self.update(&own.host, path, Some(edit))?;
+        }
+        if has_changed {
+            // A CA beside one of these files counts only once that file names it.
+            self.list_authorities(&self.directory.readable_root(), &later)?;
         }
         remove_unused_authority(&own);
         let has_mirror = |path: &Path| {
@@ -186,11 +206,49 @@ impl HostsFile {
                 why(&it.registry)
             )
         });
+        let temporary = plan
+            .covered
+            .iter()
+            .filter(|it| self.always_covered().all(|name| name != it.as_str()));
+        let temporary = temporary.map(|it| format!("\nhas its own directory while it fails: {it}"));
         Ok(format!(
             "{}: {done}{}",
             path.display(),
-            String::from_iter(left)
+            String::from_iter(left.chain(temporary))
         ))
+    }
+
+    fn always_covered(&self) -> impl Iterator<Item = &str> {
+        let named = self.registry.iter().map(RegistryName::as_str);
+        named.chain(KNOWN.map(|(name, _)| name))
+    }
+
+    /// The registries that are to get held tags in an outage.
+    fn covered<'a>(&'a self, own: &HostsRoot, failing: &'a [RegistryName]) -> Vec<&'a str> {
+        // This command leaves a link as it is.
+        if own.directory_of(DEFAULT_DIRECTORY).file().is_symlink() {
+            return Vec::new();
+        }
+        // The directory of a `darner setup --registry` on the node must outlast the outage.
+        let is_of_host = |name: &str| {
+            let text = own.host.text(own.directory_of(name).file());
+            text.is_some_and(|it| it.starts_with(OURS) && !it.starts_with(HEADING))
+        };
+        let failing = failing.iter().map(RegistryName::as_str);
+        let failing = failing.filter(|it| !is_of_host(it));
+        let mut names = Vec::from_iter(self.always_covered().chain(failing));
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
+    /// The registries whose directories an earlier process may have made for an outage that still goes on.
+    pub(crate) fn earlier_failing(&self) -> Vec<String> {
+        let own = self.own_root();
+        let is_for_outages = |text: String| text.starts_with(HEADING) && text.contains(FIRST);
+        let directories = own.directories().into_iter();
+        let made = directories.filter(|it| own.host.text(it.file()).is_some_and(is_for_outages));
+        made.map(|it| it.registry).collect()
     }
 
     /// Removes this command's files, and the mirror from other hosts.toml files. Returns the output.
@@ -205,7 +263,7 @@ impl HostsFile {
         Ok(format!("{}: no longer names the mirror", path.display()))
     }
 
-    fn options(&self) -> Result<SetupOptions, NodeError> {
+    pub(crate) fn options(&self) -> Result<SetupOptions, NodeError> {
         let mut options = SetupOptions {
             adopt: self.adoption(),
             ..SetupOptions::new(&self.mirror)
@@ -247,6 +305,7 @@ impl HostsFile {
         mut options: SetupOptions,
         own: &HostsRoot,
         later: &[HostsRoot],
+        covered: &[&str],
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
     ) -> HostFilePlan {
         let logins = containerd::logins(&self.directory.node(), &self.directory.config());
@@ -263,6 +322,7 @@ impl HostsFile {
                 later,
                 heading: HEADING,
                 fields: options.host_fields(""),
+                covered,
                 logins: &logins,
                 sends_credentials: true,
             }
@@ -308,6 +368,8 @@ impl HostsFile {
         wanted: &[TargetFile],
         is_stale: impl Fn(&str) -> bool,
     ) -> Result<(), NodeError> {
+        // An interrupted run may have left it.
+        let _ = fs::remove_dir_all(partial(&own.path.join(NEW_DIRECTORY)));
         let mut names = own.host.list(&own.path);
         names.sort_by_key(|name| name != DEFAULT_DIRECTORY);
         for path in names
@@ -323,10 +385,10 @@ impl HostsFile {
     }
 
     /// Makes `edit` darner's only part of a file. A link may point outside this directory, so it stays as it is, and so does a
-    /// file that cannot be edited.
-    fn update(&self, host: &HostRoot, path: &Path, edit: Option<&Edit>) -> Result<(), NodeError> {
+    /// file that cannot be edited. Returns whether the file has changed.
+    fn update(&self, host: &HostRoot, path: &Path, edit: Option<&Edit>) -> Result<bool, NodeError> {
         let Some(now) = host.read(path).ok().filter(|_| !path.is_symlink()) else {
-            return Ok(());
+            return Ok(false);
         };
         let theirs = now
             .as_ref()
@@ -337,24 +399,16 @@ impl HostsFile {
             (None, _) => None,
         };
         if now.as_ref().map(|file| &file.bytes) == wanted.as_ref().map(|file| &file.bytes) {
-            return Ok(());
+            return Ok(false);
         }
-        let failed = |source| NodeError::File {
+        let done = match wanted {
+            Some(file) => put(path, file),
+            None => remove(path),
+        };
+        done.map(|()| true).map_err(|source| NodeError::File {
             path: path.to_owned(),
             source,
-        };
-        let directory = path.parent().unwrap_or(path);
-        let steps = match wanted {
-            Some(file) => {
-                fs::create_dir_all(directory).map_err(failed)?;
-                FileStep::replace(path.to_owned(), file)
-            }
-            None => [
-                FileStep::Remove(path.to_owned()),
-                FileStep::RemoveDirectory(directory.to_owned()),
-            ],
-        };
-        steps.iter().try_for_each(FileStep::perform).map_err(failed)
+        })
     }
 
     fn edited(&self, file: &FileState, edit: Option<&Edit>) -> Option<FileState> {
@@ -365,6 +419,31 @@ impl HostsFile {
         }
         Some(file.with_text(&line_endings::saved_as(text, &edited)))
     }
+}
+
+/// An empty directory would hide `_default`, and would count as an operator's from then on. So a new directory appears together with
+/// its hosts.toml.
+fn put(path: &Path, file: FileState) -> io::Result<()> {
+    let replace = |path| {
+        FileStep::replace(path, file)
+            .iter()
+            .try_for_each(FileStep::perform)
+    };
+    let directory = path.parent().unwrap_or(path);
+    if !path.ends_with(HOSTS_FILE) || directory.exists() {
+        fs::create_dir_all(directory)?;
+        return replace(path.to_owned());
+    }
+    let new = partial(&directory.with_file_name(NEW_DIRECTORY));
+    fs::create_dir_all(&new)?;
+    replace(new.join(HOSTS_FILE))?;
+    fs::rename(new, directory)
+}
+
+/// Removes the directory too, unless it has other files. No sync comes between the two, since it can take seconds.
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)?;
+    FileStep::RemoveDirectory(path.parent().unwrap_or(path).to_owned()).perform()
 }
 
 /// A file that cannot be removed does no harm.

@@ -23,6 +23,7 @@
 //! node      the commands of a mirror's pod, which keep no journal
 //!  |--> node_files   the init container: decides what the sidecar gets of the node
 //!  '--> hosts_file   the sidecar: maintains hosts.toml, and the mirror's copy of the settings (node_copy)
+//!        '--> failing_registries   those that have a directory only during an outage
 //! checks    what `darner doctor` finds in the same files
 //! bypass    what a running mirror finds in them
 //! runtime_covers  what they let the runtimes get in an outage
@@ -41,6 +42,7 @@ mod checks;
 mod discard;
 mod edit;
 mod error;
+mod failing_registries;
 mod fast_unpack;
 mod file_kind;
 mod host;
@@ -77,6 +79,7 @@ pub use checks::{
     suggest_fast_unpack,
 };
 pub use error::{NodeError, SetupError};
+pub use failing_registries::{FailingRegistries, MAX_FAILING_REGISTRIES};
 pub use host::HostRoot;
 pub use node::{NodeCommand, mirror_url};
 pub use node_bypass::NodeBypass;

@@ -1,11 +1,12 @@
-//! Runtimes list the mirror twice, so that they try the registry themselves before they get a held tag. A runtime may have a
-//! route, a proxy or a login that the mirror lacks.
+//! The addresses under which runtimes list the mirror.
 //!
-//! The second entry is the mirror's plain address. Where that would serve a held tag, the first entry sends the runtime on.
+//! A runtime may have a route, a proxy or a login that the mirror lacks. So the first entry sends it on to the registry where the
+//! mirror would serve a held tag. Only the second entry, the mirror's plain address, serves that tag, and it is listed only after
+//! the registry's own hosts.
 
-/// The path of a first entry that responds with 503. The registry's own hosts follow it.
+/// The path of the first entry.
 pub(crate) const FIRST: &str = "/first";
-/// The path of a first entry for all registries, whose hosts cannot be listed. It redirects to containerd's default address.
+/// The path of a first entry that existing files may have. Neither it nor the entry after it serves a held tag.
 pub(crate) const REDIRECT: &str = "/redirect";
 /// Begins the paths for a runtime that may have a login which it shows no mirror. There the mirror resolves a tag only if the login
 /// makes no difference, or if the client has logged in at the mirror.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use darner_proto::id::parse_address;
 use darner_proto::invalid::Invalid;
+use darner_proto::name::RegistryName;
 
 use crate::discard::DiscardLayersArgs;
 use crate::error::NodeError;
@@ -76,6 +77,22 @@ impl NodeCommand {
         }
     }
 
+    /// How a command that repeats reaches its mirror; `None` until the mirror has its CA.
+    pub fn mirror(&self) -> Option<SetupOptions> {
+        match self {
+            Self::HostsFile(file) => file.options().ok(),
+            _ => None,
+        }
+    }
+
+    /// The registries that a command which repeats takes for failing, until the mirror says otherwise.
+    pub fn earlier_failing(&self) -> Vec<String> {
+        match self {
+            Self::HostsFile(file) => file.earlier_failing(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Ends a command that was repeated, and returns its output.
     pub fn end(&self) -> Result<String, NodeError> {
         match self {
@@ -92,12 +109,13 @@ impl NodeCommand {
     /// `ask_mirror` is called only if a hosts.toml names other hosts, or containerd has a login. `warn` gets an error that does not fail the command.
     pub async fn run(
         &self,
+        failing: &[RegistryName],
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
         warn: impl FnOnce(&NodeError),
     ) -> Result<String, NodeError> {
         let (path, done, more) = match self {
             Self::HostsFile(file) if file.remove => return file.revert(),
-            Self::HostsFile(file) => return file.run(ask_mirror).await,
+            Self::HostsFile(file) => return file.run(failing, ask_mirror).await,
             Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
             Self::InitPod(init) => return init.run(),
             Self::NodeFiles(files) => return Ok(files.run()),

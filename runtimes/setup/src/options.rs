@@ -25,6 +25,9 @@ pub struct SetupOptions {
     /// Whether only these registries are set up.
     pub only: bool,
     pub adopt: Adoption,
+    /// Whether Docker, Podman and CRI-O get the mirror's second entry. The mirror cannot see their images, so a held tag could
+    /// replace a newer one.
+    pub held_tags: bool,
     /// Whether containerd is to remove layers once they are unpacked.
     pub discard_unpacked_layers: bool,
     /// Whether the mirror's service is to read the runtime's layers.

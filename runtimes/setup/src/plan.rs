@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::edit::{EditError, hosts, json, line_endings, yaml};
 use crate::file_kind::FileKind;
 use crate::host::{FileState, HostError, HostRoot};
+use crate::host_list::HOSTS_FILE;
 use crate::journal::{
     Backup, JournalDirectory, JournalEntry, JournalError, RecordedChange, SetupJournal, digest,
 };
@@ -34,8 +35,8 @@ pub(crate) enum Edit {
     Own(String),
     /// Add these tables around the other hosts.
     Hosts(hosts::AddedTables),
-    /// Add the mirror before the other ones, or else around them and Docker Hub.
-    DaemonJson { lists_twice: bool },
+    /// Add these entries of the mirror to `registry-mirrors`.
+    DaemonJson(json::DockerEntries),
     /// Replace containerd's configuration by this text, which has the key for the directory of host
     /// files.
     ContainerdConfig(String),
@@ -97,7 +98,7 @@ impl Edit {
         match self {
             Self::Own(_) => FileKind::Own,
             Self::Hosts(_) => FileKind::Hosts,
-            Self::DaemonJson { .. } => FileKind::DaemonJson,
+            Self::DaemonJson(_) => FileKind::DaemonJson,
             Self::ContainerdConfig(_) => FileKind::ContainerdConfig,
             Self::RegistriesYaml(..) => FileKind::RegistriesYaml,
         }
@@ -112,7 +113,7 @@ impl Edit {
                 without_comments(text)
             ))),
             (Self::Hosts(added), base) => hosts::adopt(base.unwrap_or_default(), mirror, added),
-            (Self::DaemonJson { lists_twice }, base) => json::add(base, mirror, *lists_twice),
+            (Self::DaemonJson(entries), base) => json::add(base, mirror, *entries),
             (Self::ContainerdConfig(text), _) => Ok(text.clone()),
             (Self::RegistriesYaml(registries, ca), base) => {
                 let base = base.unwrap_or_default();
@@ -142,6 +143,10 @@ impl HostView<'_> {
                 Ok(original
                     .map(|backup| self.records.restore(backup))
                     .transpose()?)
+            }
+            // An operator or a tool has written its own file in place of darner's.
+            Some(entry) if entry.kind == FileKind::Own && is_foreign_hosts_file(path, &now) => {
+                Ok(Some(now))
             }
             Some(entry) => {
                 let left = entry.kind.strip(text(path, &now)?, &entry.mirror);
@@ -227,7 +232,11 @@ impl HostView<'_> {
         };
         let before = self.host.read(path)?;
         let makes = self.missing_directories(path);
-        let directories = self.created_directories(path, &makes);
+        let mut directories = self.created_directories(path, &makes);
+        // A mirror's pod has made the directory for its file. Left empty, it would hide `_default`.
+        if entry.is_none() && base.is_none() && before.is_some() && path.ends_with(HOSTS_FILE) {
+            directories.extend(path.parent().map(Path::to_owned));
+        }
         let new = JournalEntry {
             runtime: runtime.to_owned(),
             kind: target.edit.kind(),
@@ -334,6 +343,11 @@ impl PlannedChange {
             drops: self.drops.clone(),
         }
     }
+}
+
+/// An empty file has nothing to keep.
+fn is_foreign_hosts_file(path: &Path, file: &FileState) -> bool {
+    path.ends_with(HOSTS_FILE) && !file.bytes.is_empty() && !file.bytes.starts_with(OURS.as_bytes())
 }
 
 fn text<'a>(path: &Path, file: &'a FileState) -> Result<&'a str, HostError> {

@@ -116,6 +116,7 @@ fn options(registries: &[&str]) -> SetupOptions {
         wants_plain_http: true,
         is_ca_from_outside: false,
         adopt: crate::Adoption::None,
+        held_tags: false,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
@@ -151,6 +152,7 @@ fn option_sets() -> [SetupOptions; 7] {
         },
         SetupOptions {
             only: false,
+            held_tags: true,
             ..options(&["reg.example:5000"])
         },
     ]
@@ -218,7 +220,8 @@ async fn each_runtime_is_configured_in_its_own_format() {
         .read("/etc/containerd/certs.d/_default/hosts.toml")
         .parse()
         .unwrap();
-    assert!(hosts["host"].get(MIRROR).is_some(), "{hosts}");
+    let urls = Vec::from_iter(hosts["host"].as_table().unwrap().keys().cloned());
+    assert_eq!(urls, [format!("{MIRROR}/first")]);
     let config = sandbox.read("/etc/containerd/config.toml");
     assert!(
         config.contains("config_path = \"/etc/containerd/certs.d\""),
@@ -230,41 +233,52 @@ async fn each_runtime_is_configured_in_its_own_format() {
         daemon["registry-mirrors"],
         serde_json::json!([MIRROR, "https://theirs.example"])
     );
-    let drop_in: toml::Table = sandbox
-        .read("/etc/containers/registries.conf.d/50-darner.conf")
-        .parse()
-        .unwrap();
-    let tables = drop_in["registry"].as_array().unwrap();
-    let ghcr = tables
-        .iter()
-        .find(|table| table["prefix"].as_str() == Some("ghcr.io"))
-        .unwrap();
-    let mirrors = ghcr["mirror"].as_array().unwrap().iter().map(|mirror| {
-        let text = |key| mirror.get(key).and_then(toml::Value::as_str);
-        (
-            text("location").unwrap(),
-            text("pull-from-mirror"),
-            mirror.get("insecure").is_some(),
-        )
-    });
-    assert_eq!(
-        Vec::from_iter(mirrors),
-        [
-            (
-                "127.0.0.1:7420/ghcr.io/darner__first",
-                Some("tag-only"),
-                true
-            ),
-            ("ghcr.io", Some("tag-only"), false),
-            ("127.0.0.1:7420/ghcr.io", None, true),
-        ]
-    );
-    let theirs = tables
-        .iter()
-        .any(|table| table["prefix"].as_str() == Some("quay.io"));
-    assert!(!theirs, "quay.io has a foreign table");
+    let drop_in = sandbox.read("/etc/containers/registries.conf.d/50-darner.conf");
+    assert!(!drop_in.contains("quay.io"), "quay.io has a foreign table");
     let k3s = sandbox.read("/etc/rancher/k3s/registries.yaml");
     assert!(k3s.contains("\"*\":") && k3s.contains(MIRROR), "{k3s}");
+}
+
+#[tokio::test]
+async fn docker_and_podman_get_the_second_entry_only_with_held_tags() {
+    let sandbox = Sandbox::new(fixtures::EVERYTHING);
+    let (first, tags) = ("127.0.0.1:7420/ghcr.io/darner__first", Some("tag-only"));
+    let both = [
+        (first, tags, true),
+        ("ghcr.io", tags, false),
+        ("127.0.0.1:7420/ghcr.io", None, true),
+    ];
+    for (held_tags, of_podman, of_docker) in
+        [(false, &[(first, None, true)][..], 1), (true, &both, 3)]
+    {
+        let options = SetupOptions {
+            held_tags,
+            ..options(&[])
+        };
+        sandbox.set_up(&options).await.unwrap();
+        let read = |path| sandbox.read(path).parse::<toml::Table>().unwrap();
+        let drop_in = read("/etc/containers/registries.conf.d/50-darner.conf");
+        let mut tables = drop_in["registry"].as_array().unwrap().iter();
+        let ghcr = tables.find(|it| it["prefix"].as_str() == Some("ghcr.io"));
+        let mirrors = ghcr.unwrap()["mirror"].as_array().unwrap().iter();
+        let mirrors = mirrors.map(|mirror| {
+            let text = |key| mirror.get(key).and_then(toml::Value::as_str);
+            (
+                text("location").unwrap(),
+                text("pull-from-mirror"),
+                mirror.get("insecure").is_some(),
+            )
+        });
+        assert_eq!(Vec::from_iter(mirrors), of_podman);
+
+        let docker = read("/etc/docker/certs.d/ghcr.io/hosts.toml");
+        let hosts = docker["host"].as_table().unwrap();
+        assert!(hosts.contains_key(&format!("{MIRROR}/first")), "{docker}");
+        assert_eq!(
+            (hosts.len(), hosts.contains_key(MIRROR)),
+            (of_docker, held_tags)
+        );
+    }
 }
 
 #[tokio::test]
@@ -275,10 +289,21 @@ async fn the_host_file_of_a_mirrors_pod_is_no_obstacle() {
             "/etc/containerd/certs.d/_default/hosts.toml",
             "# Written by `darner setup hosts-file`, which overwrites changes.\n",
         ),
+        (
+            "/etc/containerd/certs.d/docker.io/hosts.toml",
+            "# Written by `darner setup hosts-file`, which overwrites changes.\n",
+        ),
     ]);
     sandbox.set_up(&options(&[])).await.unwrap();
     let config = sandbox.read("/etc/containerd/config.toml");
     assert!(config.contains("config_path"), "{config}");
+    let again = json(&sandbox.set_up(&options(&[])).await.unwrap());
+    assert_eq!(again["status"], "unchanged");
+    sandbox.tear_down().unwrap();
+    assert_eq!(
+        sandbox.host().list(Path::new("/etc/containerd/certs.d")),
+        [""; 0]
+    );
 }
 
 #[tokio::test]
@@ -289,12 +314,12 @@ async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
     sandbox.set_up(&secured(options(&[]))).await.unwrap();
     let place = "/etc/containerd/certs.d";
     let hosts: toml::Table = sandbox
-        .read(&format!("{place}/_default/hosts.toml"))
+        .read(&format!("{place}/ghcr.io/hosts.toml"))
         .parse()
         .unwrap();
-    assert_eq!(hosts["host"].as_table().unwrap().len(), 2, "{hosts}");
+    assert_eq!(hosts["host"].as_table().unwrap().len(), 3, "{hosts}");
 
-    for entry in [SECURED, &format!("{SECURED}/redirect")] {
+    for entry in [SECURED, &format!("{SECURED}/first")] {
         assert_eq!(
             hosts["host"][entry]["ca"].as_str(),
             Some("../darner-ca.crt")
@@ -404,6 +429,13 @@ async fn a_flag_that_is_not_repeated_is_named() {
             "--registry reg.example:5000",
         ),
         (options(&["ghcr.io"]), "--only"),
+        (
+            SetupOptions {
+                held_tags: true,
+                ..plain()
+            },
+            "--held-tags",
+        ),
     ] {
         let sandbox = Sandbox::new(fixtures::EVERYTHING);
         sandbox.write("/etc/systemd/system/darner@.service", "");

@@ -6,13 +6,17 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use darner_service::config::KNOWN;
+
 use crate::edit::yaml;
 use crate::fast_unpack;
 use crate::host::FileState;
-use crate::host_list::DEFAULT_DIRECTORY;
+use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE};
 use crate::journal::SetupJournal;
+use crate::mirror_entries::FIRST;
 use crate::options::SetupOptions;
 use crate::plan::{FilePlan, PlannedChange};
+use crate::runtimes::RuntimeFamily;
 use crate::runtimes::containerd::DISCARD;
 use crate::service::DROP_IN;
 
@@ -42,6 +46,10 @@ pub(crate) fn warnings(
         if discards(change.before.as_ref()) > discards(change.after.as_ref()) {
             flags.insert("--discard-unpacked-layers".to_owned());
         }
+        if !options.held_tags && had_held_tags(change, address) {
+            flags.insert("--held-tags".to_owned());
+        }
+        before.extend(removed_directory(change));
         before.extend(registries(&change.path, change.before.as_ref(), options));
         after.extend(registries(&change.path, change.after.as_ref(), options));
     }
@@ -49,7 +57,8 @@ pub(crate) fn warnings(
     let is_every = |name: &&String| *name == yaml::EVERY;
     // A single built-in registry may only have lost its obstacle.
     let gained = Vec::from_iter(after.difference(&before).filter(|it| !is_named(it)));
-    if !options.only && (gained.len() > 1 || gained.iter().any(is_every)) {
+    let had_every = before.contains(yaml::EVERY);
+    if !options.only && !had_every && (gained.len() > 1 || gained.iter().any(is_every)) {
         flags.insert("--only".to_owned());
     }
     let lost = before
@@ -81,6 +90,29 @@ fn discards(file: Option<&FileState>) -> usize {
     values
         .filter(|it| it.trim_start_matches([' ', '=']).starts_with("true"))
         .count()
+}
+
+/// Whether the file gave Docker, Podman or CRI-O both entries of the mirror at `address`.
+fn had_held_tags(change: &PlannedChange, address: &str) -> bool {
+    let count = |part: &str| -> usize {
+        let lines = lines(change.before.as_ref());
+        lines.map(|it| it.matches(part).count()).sum()
+    };
+    if change.runtime == RuntimeFamily::Docker.name() {
+        count(&format!("://{address}")) > 1
+    } else {
+        change.runtime == RuntimeFamily::Containers.name() && count("pull-from-mirror") > 0
+    }
+}
+
+/// The registry that loses a hosts.toml which only `--registry` gives it.
+fn removed_directory(change: &PlannedChange) -> Option<String> {
+    let is_removed = change.after.is_none() && change.path.ends_with(HOSTS_FILE);
+    let name = change.path.parent()?.file_name()?.to_str()?;
+    let is_named = name != DEFAULT_DIRECTORY
+        && KNOWN.iter().all(|(known, _)| *known != name)
+        && lines(change.before.as_ref()).any(|it| it.contains(FIRST));
+    (is_removed && is_named).then(|| name.to_owned())
 }
 
 /// The registries for which a file has an entry.

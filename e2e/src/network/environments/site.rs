@@ -203,6 +203,9 @@ impl<'a> CompanySite<'a> {
             NodeFiles::Nothing | NodeFiles::DefaultAuthority => "--leave-foreign",
             NodeFiles::HostsFile | NodeFiles::Cache => "--adopt",
         });
+        if let registry @ RegistryKind::Named = self.environment.registry {
+            sidecar.args(["--registry", registry.name()]);
+        }
         process::run(sidecar).await?;
         let settings = cluster::settings_without_upstream(self.scene, &name)?
             .set("registry.listen", address)

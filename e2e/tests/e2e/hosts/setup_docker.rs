@@ -283,6 +283,59 @@ fn docker_29_pulls_and_trusts_as_before() {
     );
 }
 
+fn gets_a_held_tag_only_with_the_flag(name: &str, store: ImageStore) {
+    scene::run(name, async |scene| {
+        let system = System::of(Release::Forky, &names(scene)?);
+        let mut host = DockerHost::start(scene, &system, store).await?;
+        let image = &scene.images().tiny;
+        let wait_for_entries = async |host: &DockerHost, count| {
+            wait::until("dockerd has read its settings", async || {
+                let mirrors = host.dockerd.mirrors().await.ok()?;
+                (store == ImageStore::Containerd || mirrors.len() == count).then_some(())
+            })
+            .await
+        };
+        host.start_mirror()?;
+        host.set_up().await?;
+        wait_for_entries(&host, 1).await?;
+        host.check_pulls_from_mirror(image, &image.repository)
+            .await?;
+
+        host.upstream.off();
+        let by_tag = host.pull(image, &image.repository).await;
+        ensure!(by_tag.is_err(), "a held tag without the flag");
+        host.dockerd
+            .pull_image(&image.repository, &image.digest.to_string(), None)
+            .await?;
+        process::run(host.darner(&[
+            "setup",
+            "docker",
+            "--mirror",
+            MIRROR,
+            "--no-proof",
+            "--held-tags",
+        ])?)
+        .await?;
+        wait_for_entries(&host, 3).await?;
+        host.dockerd
+            .pull_image(&image.repository, &image.tag, None)
+            .await
+            .map(drop)
+    });
+}
+
+#[test]
+#[ignore = "./test all: a newer release"]
+fn docker_28_gets_a_held_tag_only_with_the_flag() {
+    gets_a_held_tag_only_with_the_flag("held_tags_docker", ImageStore::Layers);
+}
+
+#[test]
+#[ignore = "./test all: a newer release"]
+fn docker_28_with_containerds_store_gets_a_held_tag_only_with_the_flag() {
+    gets_a_held_tag_only_with_the_flag("held_tags_docker_containerd", ImageStore::Containerd);
+}
+
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
 fn a_mirror_entry_that_disables_tls_checks_for_docker_hub_is_reported_and_fixed() {

@@ -49,7 +49,7 @@ fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
         setup.arg(&root);
         process::run(setup).await?;
         let edited = fs::read_to_string(file)?;
-        for path in ["/redirect/v2", "", "/digests/v2"] {
+        for path in ["/first/v2", "", "/digests/v2"] {
             ensure!(
                 edited.contains(&format!("- \"{mirror}{path}\"").replace("http:", "https:")),
                 "{edited}"
@@ -68,7 +68,7 @@ fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
             let system = System::of(release, &names);
             let containerd = Containerd::start_of(system, scene, &name, &mirror).await?;
             let hosts = scene.path(&name).join("certs.d");
-            let entries = ["/redirect/v2", "/v2"].map(|path| format!("{mirror}{path}"));
+            let entries = [format!("{mirror}/first/v2")];
             write(&hosts, "_default", "", &entries)?;
             containerd.pull(&reference).await?;
             containerd.remove(image, &reference).await?;

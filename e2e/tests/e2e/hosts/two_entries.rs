@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::containerd::{Containerd, ContainerdHost, ContainerdLogin};
@@ -14,14 +15,16 @@ use darner_e2e::darner::{self, Darner};
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
 use darner_e2e::network::authority::TestAuthority;
 use darner_e2e::network::tunnel::Tunnel;
-use darner_e2e::process;
+use darner_e2e::process::{self, TestProcess};
 use darner_e2e::registry::nginx::Nginx;
 use darner_e2e::registry::strict::HOST;
 use darner_e2e::registry::upstream::{
     InjectedFault, InjectionRule, TestUpstream, TestUpstreamAuth,
 };
 use darner_e2e::scene::{self, Scene};
+use darner_e2e::wait::{self, check_time};
 use darner_mock::RegistryContent;
+use tokio::time::Instant;
 
 use super::host_files::with_tls;
 
@@ -123,10 +126,12 @@ fn with_each_release(name: &str, test: impl AsyncFn(&Scene, System, TwoRoutes) -
 
 #[test]
 #[ignore = "./test extended: needs root and nginx"]
-fn containerd_follows_the_redirect_with_its_own_proxy_and_the_pods_credentials() {
-    with_each_release("two_entries_redirect", async |scene, system, mut routes| {
+fn containerd_tries_a_named_registry_with_its_own_proxy_and_the_pods_credentials() {
+    with_each_release("two_entries_named", async |scene, system, mut routes| {
         let host = ContainerdHost::of(&system, scene, "node").await?;
-        routes.set_up(&host.root(), &["containerd"]).await?;
+        routes
+            .set_up(&host.root(), &["containerd", "--registry", HOST])
+            .await?;
         let containerd = host
             .start_in(&routes.variables(routes.authority.file()))
             .await?;
@@ -136,6 +141,56 @@ fn containerd_follows_the_redirect_with_its_own_proxy_and_the_pods_credentials()
         let reference = routes.old.reference(HOST);
         let pull = async || pulled(&containerd, &reference, Some(LOGIN)).await;
         routes.check_outages(pull).await
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root and nginx"]
+fn with_the_sidecar_the_second_attempt_gets_an_unnamed_registrys_held_tag() {
+    with_each_release("two_entries_sidecar", async |scene, system, mut routes| {
+        let host = ContainerdHost::of(&system, scene, "node").await?;
+        let key = "[plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
+        fs::write(host.etc().join("config.toml"), host.settings()? + key)?;
+        // containerd trusts the registry only through this file, which the registry's directory will hide.
+        let certs = host.etc().join("certs.d");
+        fs::create_dir_all(certs.join("_default"))?;
+        fs::copy(routes.authority.file(), certs.join("_default/company.crt"))?;
+        let mut command = darner::command()?;
+        command.args([
+            "setup",
+            "hosts-file",
+            "--keep",
+            "--adopt-plain",
+            "--mirror",
+            &routes.up.url("registry")?,
+        ]);
+        command.arg("--certs-dir").arg(&certs);
+        let _sidecar = TestProcess::start("sidecar", command, &scene.path("sidecar.log"))?;
+        wait::until_true("the sidecar", || certs.join("_default/hosts.toml").exists()).await?;
+        let other = TestAuthority::new(scene, "other")?;
+        let containerd = host.start_in(&routes.variables(other.file())).await?;
+        let reference = routes.old.reference(HOST);
+        let pull = async || pulled(&containerd, &reference, None).await;
+        let (old, new) = (id(&routes.old)?, id(&routes.new)?);
+        ensure!(pull().await? == old, "the mirror was not asked first");
+        ensure!(
+            !certs.join(HOST).exists(),
+            "a directory while the registry works"
+        );
+
+        routes.of_mirror.off();
+        routes.of_runtime.off();
+        ensure!(pull().await.is_err(), "a held tag from the first entry");
+        let failed_at = Instant::now();
+        wait::until_true("the registry's directory", || certs.join(HOST).exists()).await?;
+        check_time(failed_at.elapsed(), Duration::from_secs(2))?;
+        ensure!(pull().await? == old, "another image in the outage");
+        routes.of_runtime.on().await?;
+        ensure!(
+            pull().await? == new,
+            "the held image while the registry works"
+        );
+        Ok(())
     });
 }
 
@@ -164,7 +219,7 @@ fn containerd_tries_the_server_of_an_adopted_file_with_its_ca() {
 
 #[test]
 #[ignore = "./test extended: needs root and nginx"]
-fn containerd_is_not_sent_to_a_maintenance_page() {
+fn a_maintenance_page_on_the_mirrors_own_route_gives_no_held_tag() {
     with_each_release("two_entries_page", async |scene, system, routes| {
         let host = ContainerdHost::of(&system, scene, "node").await?;
         routes.set_up(&host.root(), &["containerd"]).await?;
@@ -172,15 +227,11 @@ fn containerd_is_not_sent_to_a_maintenance_page() {
             .start_in(&routes.variables(routes.authority.file()))
             .await?;
         let reference = routes.old.reference(HOST);
-        let before = pulled(&containerd, &reference, None).await?;
-        for route in [&routes.of_mirror, &routes.of_runtime] {
-            route.rule(InjectionRule::new("/v2/", InjectedFault::Status(200)));
-        }
-        ensure!(pulled(&containerd, &reference, None).await? == before);
-        ensure!(
-            routes.of_runtime.request_log().count() == 0,
-            "containerd has asked the registry"
-        );
+        ensure!(pulled(&containerd, &reference, None).await? == id(&routes.old)?);
+        routes
+            .of_mirror
+            .rule(InjectionRule::new("/v2/", InjectedFault::Status(200)));
+        ensure!(pulled(&containerd, &reference, None).await? == id(&routes.new)?);
         Ok(())
     });
 }
@@ -217,7 +268,7 @@ fn containerd_resolves_tags_itself_with_a_login_in_its_settings() {
 
 #[test]
 #[ignore = "./test extended: needs root and nginx"]
-fn podman_tries_the_registry_between_the_two_entries() {
+fn podman_gets_a_held_tag_only_with_the_flag_and_after_its_own_try() {
     with_each_release("two_entries_podman", async |scene, system, mut routes| {
         let root = scene.make_directory("host")?;
         fs::create_dir_all(root.join("etc/containers"))?;
@@ -229,19 +280,47 @@ fn podman_tries_the_registry_between_the_two_entries() {
         let podman = Podman::of(&system, Program::Podman, scene, "podman", &settings).await?;
         let variables = routes.variables(routes.authority.file());
         let reference = routes.old.reference(HOST);
-        let pull = async || {
+        let pull = async |reference: &str| {
             let mut command = podman.command()?;
             command
                 .envs(variables.clone())
-                .args(["pull", "--quiet", &reference]);
+                .args(["pull", "--quiet", reference]);
             let printed = process::run(command).await?.stdout;
             anyhow::Ok(String::from_utf8(printed)?.trim().to_owned())
         };
         // The mirror's route stands for the anonymous view of a virtual repository.
-        ensure!(pull().await? == id(&routes.new)?, "the anonymous image");
+        ensure!(
+            pull(&reference).await? == id(&routes.new)?,
+            "the anonymous image"
+        );
+
         routes
             .set_up(&root, &["podman", "--same-for-all", HOST])
             .await?;
-        routes.check_outages(pull).await
+        ensure!(
+            pull(&reference).await? == id(&routes.old)?,
+            "the mirror was not asked"
+        );
+        routes.of_mirror.off();
+        routes.of_runtime.off();
+        ensure!(
+            pull(&reference).await.is_err(),
+            "a held tag without the flag"
+        );
+        ensure!(pull(&routes.old.digest_reference(HOST)).await? == id(&routes.old)?);
+
+        routes
+            .set_up(&root, &["podman", "--same-for-all", HOST, "--held-tags"])
+            .await?;
+        ensure!(
+            pull(&reference).await? == id(&routes.old)?,
+            "another image in the outage"
+        );
+        routes.of_runtime.on().await?;
+        ensure!(
+            pull(&reference).await? == id(&routes.new)?,
+            "the held image while the registry works"
+        );
+        Ok(())
     });
 }

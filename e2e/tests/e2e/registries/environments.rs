@@ -13,7 +13,6 @@ use darner_e2e::clients::http::TestClient;
 use darner_e2e::clients::system::Release;
 use darner_e2e::cluster::TestCluster;
 use darner_e2e::commands::operator;
-use darner_e2e::machine;
 use darner_e2e::network::environments::registry::{LOGIN, PushedImage, UNAPPROVED};
 use darner_e2e::network::environments::site::{self, CompanyNode, CompanySite};
 use darner_e2e::network::environments::{
@@ -21,6 +20,7 @@ use darner_e2e::network::environments::{
 };
 use darner_e2e::registry::quirks::RecordedWaits;
 use darner_e2e::wait::{self, check_time};
+use darner_e2e::{darner, machine, process};
 use futures_util::future::try_join_all;
 use http::StatusCode;
 use tokio::time::Instant;
@@ -306,11 +306,23 @@ fn check_outage(registry: RegistryKind, only_from_seeds: bool, is_served: bool) 
     let name = format!("outage_{registry:?}_{only_from_seeds}");
     site::run(&name, environment, async |site| {
         let nodes = site.nodes(Release::Forky, 2).await?;
-        let _cluster = site
+        let cluster = site
             .install_with(&nodes, |it| {
                 it.set("registry.tags_only_from_seeds", only_from_seeds)
             })
             .await?;
+        // The directory that the sidecar makes once the registry fails.
+        let mut sidecar = darner::command()?;
+        sidecar.args([
+            "setup",
+            "hosts-file",
+            "--registry",
+            registry.name(),
+            "--mirror",
+            &cluster.mirrors[1].url("registry")?,
+        ]);
+        sidecar.arg("--certs-dir").arg(nodes[1].containerd.hosts());
+        process::run(sidecar).await?;
         let image = site.registry.push("team/app", &LAYERS[..2]);
         pull(site, &nodes[0], &image).await.0?;
         site.registry
@@ -339,6 +351,20 @@ fn mirrors_vouch_for_the_tags_of_a_registry_that_seeds_fail_to_reach() {
 #[ignore = "./test extended: needs root"]
 fn with_tags_only_from_seeds_mirrors_do_not_vouch_for_a_registry_that_seeds_fail_to_reach() {
     check_outage(RegistryKind::Unnamed, true, false);
+}
+
+/// containerd would take the page for a manifest, and would not come back to the mirror.
+#[test]
+#[ignore = "./test extended: needs root"]
+fn containerd_is_not_sent_to_a_maintenance_page() {
+    site::run("maintenance_page", Environment::PLAIN, async |site| {
+        let nodes = site.nodes(Release::Forky, 1).await?;
+        let _cluster = site.install(&nodes).await?;
+        let image = site.registry.push("team/app", &LAYERS[..2]);
+        pull(site, &nodes[0], &image).await.0?;
+        site.registry.mock.fail(Some(StatusCode::OK));
+        pull(site, &nodes[0], &image).await.0
+    });
 }
 
 mod timed {

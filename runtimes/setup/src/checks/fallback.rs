@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use super::Finding;
 use super::runtimes::address;
 use crate::host_list::HOSTS_FILE;
-use crate::mirror_entries::plain_address;
+use crate::mirror_entries::{FIRST, REDIRECT, plain_address};
 use crate::plan::HostView;
 use crate::runtimes::containerd;
 use crate::runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
@@ -66,6 +66,9 @@ fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Fallbac
         };
         let (names, misconfiguration) = misconfiguration(&table, mirror);
         checked.named += usize::from(names);
+        checked
+            .broken
+            .extend(without_held_tags(&path, &text, mirror));
         if let Some((found, fix)) = misconfiguration {
             let path = path.display().to_string();
             checked
@@ -74,6 +77,15 @@ fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Fallbac
         }
     }
     checked
+}
+
+fn without_held_tags(path: &Path, text: &str, mirror: &str) -> Option<Finding> {
+    text.contains(&format!("{mirror}{REDIRECT}")).then(|| {
+        let found = format!("lists the mirror's path {REDIRECT}, so its tags fail in an outage");
+        Finding::warning("outage", path.display().to_string(), found).fix(format!(
+            "`darner setup` again; in a file that you wrote, list {FIRST} as docs/how-to/runtimes.md shows"
+        ))
+    })
 }
 
 /// Whether a hosts.toml names the mirror, and what is wrong with how it does.
@@ -203,6 +215,9 @@ fn registries_yaml(view: HostView<'_>, mirror: &str) -> FallbackCheck {
             continue;
         }
         checked.named += 1;
+        checked
+            .broken
+            .extend(without_held_tags(&path, &text, mirror));
         for file in k3s::files_with(view.host, directory, k3s::NO_DEFAULT) {
             let found = format!(
                 "has `{}`: no registry is asked when the mirror is down",

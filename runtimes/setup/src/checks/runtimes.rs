@@ -9,7 +9,7 @@ use darner_service::kubernetes::NodeStatus;
 use darner_service::telemetry::with_causes;
 
 use super::Finding;
-use super::{fallback, proxies};
+use super::{fallback, hidden_files, proxies};
 use crate::bypass::why_node_bypasses;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
@@ -90,6 +90,7 @@ fn check_runtime(
             let version = view.host.version(runtime.name());
             return check_effective(view, runtime, version.as_ref())
                 .into_iter()
+                .chain(hidden_files::run_checks(view, runtime))
                 .chain([refused.fix(REFUSED)])
                 .collect();
         }
@@ -102,6 +103,7 @@ fn check_runtime(
         check_written_files(view, &entries, mirror, &subject)
     };
     findings.extend(check_effective(view, runtime, found.version()));
+    findings.extend(hidden_files::run_checks(view, runtime));
     findings.extend(check_logins(view, &found, options));
     let notes = found.notes.iter();
     findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));

@@ -24,9 +24,31 @@ pub(crate) struct HostFields {
 /// The tables that darner adds to a hosts.toml.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddedTables {
+    /// Keys of the file's root, which keep containerd from asking it for pulls once `after` repeats it.
+    pub(crate) root: String,
     pub(crate) before: String,
     /// Empty unless the file's own hosts come between the mirror's two entries.
     pub(crate) after: String,
+}
+
+impl AddedTables {
+    /// One table before the file's own hosts.
+    pub(crate) fn only(url: &str, fields: &HostFields) -> Self {
+        Self {
+            before: table(url, fields),
+            ..Self::default()
+        }
+    }
+
+    /// [`Self::root`] for this file. A file that sets any of those keys itself keeps its root as it is.
+    pub(crate) fn root_for(&self, text: &str) -> &str {
+        let [ours, theirs] = [self.root.as_str(), text].map(|it| parse(it).unwrap_or_default());
+        if ours.keys().any(|key| theirs.contains_key(key)) {
+            ""
+        } else {
+            &self.root
+        }
+    }
 }
 
 /// A `[host]` table, since containerd falls back to the registry itself only from hosts and not
@@ -58,7 +80,9 @@ pub(crate) fn adopt(text: &str, mirror: &str, added: &AddedTables) -> Result<Str
     if names(text, mirror)? || *added == AddedTables::default() {
         return Ok(text.to_owned());
     }
+    let root = added.root_for(text);
     let mut expected = parse(text)?;
+    expected.extend(parse(root)?);
     let hosts = expected
         .entry("host")
         .or_insert_with(|| Table::new().into());
@@ -76,7 +100,7 @@ pub(crate) fn adopt(text: &str, mirror: &str, added: &AddedTables) -> Result<Str
     edited = insert_line(
         &edited,
         first.unwrap_or(text.lines().count()),
-        &block("", &added.before),
+        &block("", &format!("{root}{}", added.before)),
     );
     if !text.is_empty() && !text.ends_with('\n') && edited.ends_with(&format!("{END}\n")) {
         // From this, `strip` sees that the last line had no end.
@@ -135,6 +159,7 @@ mod tests {
 
     fn around(mirror: &str, fields: &HostFields) -> AddedTables {
         AddedTables {
+            root: "capabilities = [\"push\"]\n".to_owned(),
             before: table(&format!("{mirror}/first"), fields),
             after: table(mirror, fields),
         }

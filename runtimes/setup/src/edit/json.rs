@@ -19,19 +19,30 @@ pub(crate) fn read(text: &str) -> Result<Value, EditError> {
     }
 }
 
+/// How `registry-mirrors` lists the mirror.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DockerEntries {
+    /// The first entry, before the other mirrors.
+    First,
+    /// Both entries, around the other mirrors and Docker Hub.
+    Both,
+    /// Only the plain address, since Docker before 25 does not start if a mirror's URL has a path.
+    Plain,
+}
+
 /// Adds `mirror`, unless the text names it already.
 pub(crate) fn add(
     text: Option<&str>,
     mirror: &str,
-    lists_twice: bool,
+    entries: DockerEntries,
 ) -> Result<String, EditError> {
-    let (first, last) = if lists_twice {
-        (
+    let (first, last) = match entries {
+        DockerEntries::First => (format!("{mirror}{FIRST}"), Vec::new()),
+        DockerEntries::Both => (
             format!("{mirror}{FIRST}"),
             vec![HUB.to_owned(), mirror.to_owned()],
-        )
-    } else {
-        (mirror.to_owned(), Vec::new())
+        ),
+        DockerEntries::Plain => (mirror.to_owned(), Vec::new()),
     };
     let text = text.unwrap_or_default();
     if text.trim().is_empty() {
@@ -88,6 +99,7 @@ pub(crate) fn strip(text: &str, mirror: &str) -> Result<Option<String>, EditErro
         return Ok(Some(text.to_owned()));
     }
     if listed.contains(&format!("{mirror}{FIRST}"))
+        && listed.iter().any(|url| url == mirror)
         && let Some(hub) = listed.iter().rposition(|url| url == HUB)
     {
         is_added[hub] = true;
@@ -179,7 +191,7 @@ mod tests {
     const MIRROR: &str = "http://127.0.0.1:7420";
 
     fn added(text: &str) -> String {
-        add(Some(text), MIRROR, false).unwrap()
+        add(Some(text), MIRROR, DockerEntries::Plain).unwrap()
     }
 
     #[test]
@@ -239,6 +251,14 @@ mod tests {
     }
 
     #[test]
+    fn docker_hub_stays_in_the_list_unless_it_was_added_with_the_second_entry() {
+        let theirs = format!("{{\"{KEY}\": [\"{HUB}\"]}}");
+        let added = add(Some(&theirs), MIRROR, DockerEntries::First).unwrap();
+        let left = strip(&added, MIRROR).unwrap().unwrap();
+        assert_eq!(read(&left), read(&theirs));
+    }
+
+    #[test]
     fn missing_key_becomes_an_empty_mirror_list() {
         for (text, wanted) in [
             (None, Some("{\"registry-mirrors\":[]}\n")),
@@ -270,7 +290,10 @@ mod tests {
             "{\"debug\": true,}",
             "\u{feff}{}",
         ] {
-            assert!(add(Some(text), MIRROR, false).is_err(), "{text}");
+            assert!(
+                add(Some(text), MIRROR, DockerEntries::First).is_err(),
+                "{text}"
+            );
         }
     }
 }

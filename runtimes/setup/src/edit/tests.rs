@@ -4,6 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use serde_json::Value;
 
+use super::json::DockerEntries;
 use super::{hosts, json, toml, yaml};
 
 const MIRROR: &str = "http://127.0.0.1:7420";
@@ -154,6 +155,7 @@ fn registries() -> impl Strategy<Value = String> {
 fn added_tables() -> hosts::AddedTables {
     let table = |path| hosts::table(&format!("{MIRROR}{path}"), &hosts::HostFields::default());
     hosts::AddedTables {
+        root: "capabilities = [\"push\"]\n".to_owned(),
         before: table("/first"),
         after: table(""),
     }
@@ -161,18 +163,19 @@ fn added_tables() -> hosts::AddedTables {
 
 proptest! {
     #[test]
-    fn daemon_json(text in daemon(), twice in any::<bool>()) {
+    fn daemon_json(text in daemon(), entries in prop_oneof![Just(DockerEntries::First), Just(DockerEntries::Both), Just(DockerEntries::Plain)]) {
         let before: Value = serde_json::from_str(&text).unwrap();
-        let added = json::add(Some(&text), MIRROR, twice).unwrap();
+        let added = json::add(Some(&text), MIRROR, entries).unwrap();
         let after: Value = serde_json::from_str(&added).unwrap();
         let listed = json::mirrors(&after).unwrap();
-        if twice {
-            prop_assert_eq!(&listed[0], &format!("{MIRROR}/first"));
+        let path = if entries == DockerEntries::Plain { "" } else { "/first" };
+        prop_assert_eq!(&listed[0], &format!("{MIRROR}{path}"));
+        if entries == DockerEntries::Both {
             prop_assert_eq!(&listed[listed.len() - 2..], ["https://registry-1.docker.io", MIRROR]);
         } else {
-            prop_assert_eq!(&listed[0], MIRROR);
+            prop_assert_eq!(&listed[1..], json::mirrors(&before).unwrap());
         }
-        prop_assert_eq!(json::add(Some(&added), MIRROR, twice).unwrap(), added.clone());
+        prop_assert_eq!(json::add(Some(&added), MIRROR, entries).unwrap(), added.clone());
         let left = json::strip(&added, MIRROR).unwrap();
         let mut left: Value = left.map_or(serde_json::json!({}), |left| serde_json::from_str(&left).unwrap());
         let mut before = before;
@@ -238,7 +241,7 @@ fn mutated_files_are_refused_or_can_be_restored() {
         {
             assert!(toml::unset(&edited).is_ok(), "{edited}");
         }
-        if let Ok(added) = json::add(Some(text), MIRROR, true) {
+        if let Ok(added) = json::add(Some(text), MIRROR, DockerEntries::Both) {
             assert!(json::strip(&added, MIRROR).is_ok(), "{added}");
         }
         if let Ok(added) = yaml::add(text, &yaml::only(MIRROR, &["*"]), MIRROR, None) {

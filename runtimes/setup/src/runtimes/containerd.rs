@@ -8,11 +8,12 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
 use darner_proto::name::RegistryName;
+use darner_service::config::KNOWN;
 use darner_service::telemetry::with_causes;
 
 use crate::edit::{EditError, hosts, line_endings};
 use crate::host::{HostRoot, ProgramVersion};
-use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
+use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, Obstacle};
 use crate::mirror_entries::DIGESTS;
 use crate::node_bypass::NodeBypass;
 use crate::options::{Adoption, SetupOptions};
@@ -30,7 +31,6 @@ pub(crate) mod settings;
 
 /// The runtime's name in the journal and in JSON output.
 pub(super) const NAME: &str = "containerd";
-/// The hosts.toml's name in the directory of a registry.
 /// The customary directory of hosts.toml files.
 const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
@@ -92,6 +92,7 @@ pub(super) fn targets(
     let planner = HostFilePlanner {
         view,
         options,
+        covered: &options.names(KNOWN.iter().map(|(name, _)| *name)),
         logins: &logins,
         hosts_dir: &hosts_dir,
         later: &[],
@@ -99,7 +100,7 @@ pub(super) fn targets(
         fields: options.host_fields(""),
         sends_credentials: !settings.is_cri_disabled(),
     };
-    let HostFilePlan { files, left } = planner.plan();
+    let HostFilePlan { files, left, .. } = planner.plan();
     for (directory, obstacle) in left {
         if planner.is_wanted(&directory) {
             return Err(PlanError::Edit {
@@ -412,6 +413,7 @@ fn obstacle_to_adoption(
         hosts_dir,
         later: &[],
         heading: "",
+        covered: &[],
         logins: &[],
         sends_credentials: true,
         fields: hosts::HostFields::default(),
@@ -439,21 +441,6 @@ pub(crate) fn resolved_without_login(
         text.is_some_and(|text| text.contains(options.address()) && !text.contains(DIGESTS))
     });
     names
-}
-
-/// A hosts.toml of `darner setup` that names other certificates than are beside it now.
-fn outdated_file(view: HostView<'_>) -> Option<&PathBuf> {
-    let own = view.journal.files.iter().filter(|(path, entry)| {
-        entry.runtime == NAME && entry.original.is_none() && path.ends_with(HOSTS_FILE)
-    });
-    own.map(|(path, _)| path).find(|path| {
-        let written = view
-            .host
-            .text(path)
-            .and_then(|text| HostList::parse(&text).ok());
-        let beside = HostList::of_certificates(&view.host.list(path.parent().unwrap_or(path)));
-        written.is_some_and(|written| written.files_beside() != beside.files_beside())
-    })
 }
 
 /// Why containerd does not load its CRI plugin, or does not read darner's hosts.toml files, and what to
@@ -486,13 +473,6 @@ pub(crate) fn fault(
             without[0].display()
         );
         return Some((found, SET_UP));
-    }
-    if let Some(file) = outdated_file(view) {
-        let found = format!(
-            "{} names other certificates than are beside it, and only the named ones count",
-            file.display()
-        );
-        return Some((found, "`darner setup containerd` again"));
     }
     let mut files = view.journal.files.iter();
     let (file, _) =

@@ -221,14 +221,14 @@ impl Obstacle<'_> {
         } else if table.prefix == name {
             format!(
                 "{name} has a table in {file} already and does not use the mirror; add this to it:\n{}",
-                mirror(&second_entry(name, options), options.ca.is_none())
+                mirrors(name, table.insecure, options)
             )
         } else {
             format!(
                 "{name} is covered by the table for {} in {file}, which a table of its own would override, and does \
                  not use the mirror; to change that, copy that table for {name}, and add this to it:\n{}",
                 table.prefix,
-                mirror(&second_entry(name, options), options.ca.is_none())
+                mirrors(name, table.insecure, options)
             )
         }
     }
@@ -239,14 +239,14 @@ fn table(name: &str, insecure: bool) -> String {
     format!("\n[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{insecure}")
 }
 
-/// The mirror's two entries, with the registry between them for tags.
-///
-/// These programs stay with the host that gave them the first manifest, and look up signatures there by tag. So a pull by
-/// digest begins at the second entry, which serves held signatures.
+/// The mirror's first entry. With `--held-tags`, the registry and the second entry follow, at which a pull by digest then begins.
 fn mirrors(name: &str, is_insecure: bool, options: &SetupOptions) -> String {
     const FOR_TAGS: &str = "pull-from-mirror = \"tag-only\"\n";
     let (second, is_plain) = (second_entry(name, options), options.ca.is_none());
     let first = mirror(&format!("{second}/{FIRST_ELEMENT}"), is_plain);
+    if !options.held_tags {
+        return first;
+    }
     let (registry, second) = (mirror(name, is_insecure), mirror(&second, is_plain));
     format!("{first}{FOR_TAGS}{registry}{FOR_TAGS}{second}")
 }
@@ -272,11 +272,13 @@ fn location(name: &str, options: &SetupOptions) -> String {
     format!("{}/{element}", options.address())
 }
 
-/// The [`location`] of a second entry.
+/// The [`location`] of any entry.
 fn without_element(entry: &str) -> &str {
-    entry
-        .trim_end_matches(DIGESTS_ELEMENT)
-        .trim_end_matches('/')
+    [FIRST_ELEMENT, DIGESTS_ELEMENT]
+        .into_iter()
+        .fold(entry, |entry, element| {
+            entry.trim_end_matches(element).trim_end_matches('/')
+        })
 }
 
 /// The users of the host, and root and one other user without settings of their own.

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use darner_service::config::KNOWN;
 
 use crate::edit::hosts::HostFields;
+use crate::edit::json::DockerEntries;
 use crate::edit::{EditError, json, line_endings};
 use crate::host::{FileState, HostError, HostRoot, ProgramVersion};
 use crate::host_list::{host_of, root_of};
@@ -45,6 +46,9 @@ Every user of the host can then read those repositories, so take an account that
   open_repositories = ["team/*"]"#;
 /// This store sends credentials only to a mirror that answers `/v2/` with a challenge.
 const PRIVATE_IMAGES_OF_CLASSIC_STORE: &str = r#"to share private images of Docker Hub, set [registry] logins = ["docker.io"] on each host's mirror"#;
+
+const ONLY_PLAIN_ADDRESS: &str = "Docker before 25 accepts only the mirror's plain address. So it gets held tags without --held-tags, also \
+    if only the mirror fails to reach Docker Hub. With a later Docker, run this again on the host itself";
 
 /// The process name of the daemon.
 pub(crate) const DAEMON: &str = "dockerd";
@@ -169,13 +173,18 @@ pub(super) fn targets(
     );
     targets.notes.extend(skipped_mirrors(&settings, options));
     if has_key {
+        let entries = match version {
+            Some(version) if version.is_at_least(25, 0) && options.held_tags => DockerEntries::Both,
+            Some(version) if version.is_at_least(25, 0) => DockerEntries::First,
+            _ => {
+                targets.notes.push(ONLY_PLAIN_ADDRESS.to_owned());
+                DockerEntries::Plain
+            }
+        };
         // Last, because it must not apply without the hosts.toml.
         targets.files.push(TargetFile {
             path: PathBuf::from(FILE),
-            edit: Edit::DaemonJson {
-                // Docker before 25 does not start if a mirror's URL has a path.
-                lists_twice: version.is_some_and(|version| version.is_at_least(25, 0)),
-            },
+            edit: Edit::DaemonJson(entries),
         });
     }
     if !targets.files.is_empty() {

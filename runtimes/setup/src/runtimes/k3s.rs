@@ -12,7 +12,7 @@ use darner_service::config::KNOWN;
 use crate::edit::{EditError, yaml};
 use crate::host::{HostRoot, ProgramVersion};
 use crate::host_list::default_url;
-use crate::mirror_entries::{DIGESTS, FIRST, REDIRECT, is_entry_of};
+use crate::mirror_entries::{DIGESTS, FIRST, is_entry_of};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
 
@@ -153,6 +153,10 @@ impl RegistriesYaml {
         let mut wanted: Vec<_> = options.names([yaml::EVERY].into_iter());
         if !options.only {
             wanted.extend(bare.iter().chain(&configured).map(String::as_str));
+            // Held tags need a registry's own entry, which would hide an operator's endpoints for every registry.
+            if yaml::endpoints(text, yaml::EVERY)?.is_empty() {
+                wanted.extend(KNOWN.map(|(name, _)| name));
+            }
         }
         let mut wanted: Vec<_> = wanted.into_iter().map(str::to_owned).collect();
         wanted.sort();
@@ -199,7 +203,7 @@ impl RegistriesYaml {
                     .parse()
                     .is_ok_and(|it| options.login_may_change_tags(&it));
             let urls = if name == yaml::EVERY {
-                vec![format!("{mirror}{REDIRECT}/v2"), mirror.clone()]
+                vec![format!("{mirror}{FIRST}/v2")]
             } else if resolves_itself {
                 vec![format!("{mirror}{DIGESTS}/v2")]
             } else {
@@ -223,12 +227,7 @@ impl RegistriesYaml {
 
     /// The registries for which it does not use the mirror.
     fn hidden(&self) -> Vec<String> {
-        let mut hidden = [self.others.as_slice(), &self.unshared].concat();
-        if self.unshared.iter().any(|name| name == yaml::EVERY) {
-            let known = KNOWN.iter().map(|(name, _)| (*name).to_owned());
-            hidden.extend(known.filter(|name| !self.missing.contains(name)));
-        }
-        hidden
+        [self.others.as_slice(), &self.unshared].concat()
     }
 
     fn notes(&self, path: &Path, program: &str) -> Vec<String> {

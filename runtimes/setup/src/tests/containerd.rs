@@ -55,13 +55,15 @@ async fn host_files_that_containerd_does_not_read_stay_unread() {
         assert!(expected_text.contains(named), "{config}: {expected_text}");
     }
 
-    // The later file takes precedence.
+    // The later file takes precedence, also over darner's.
     let sandbox = Sandbox::new(&[(CONFIG, "version = 2\n")]);
     sandbox.set_up(&options(&[])).await.unwrap();
     sandbox.write(&ghcr, THEIR_HOSTS);
     let again = sandbox.set_up(&options(&[])).await.unwrap();
     assert_eq!(again.refusal(), None, "{again}");
-    assert_eq!(json(&again)["status"], "unchanged");
+    assert_eq!(sandbox.read(&ghcr), THEIR_HOSTS);
+    sandbox.tear_down().unwrap();
+    assert_eq!(sandbox.read(&ghcr), THEIR_HOSTS);
 }
 
 #[tokio::test]
@@ -169,11 +171,28 @@ async fn a_new_host_file_names_the_certificates_that_it_hides() {
     let file = |name: &str| format!("{CERTS_DIR}/{name}");
     let sandbox = Sandbox::new(&[(CONFIG, WITH_HOSTS), (&file("_default/ca.crt"), "")]);
     sandbox.set_up(&options(&[])).await.unwrap();
-    assert_eq!(doctor(&sandbox), None);
-    sandbox.write(&file("_default/me.cert"), "");
-    assert!(doctor(&sandbox).unwrap().contains("other certificates"));
+    let failure = || {
+        let mut findings = crate::check_host(&sandbox.host(), &options(&[]), None).into_iter();
+        findings.find_map(|it| (it.level == crate::Level::Failure).then_some(it.found))
+    };
+    assert_eq!(failure(), None);
+    for later in ["_default/me.cert", "ghcr.io/company.crt"] {
+        sandbox.write(&file(later), "");
+        assert!(
+            failure()
+                .unwrap()
+                .ends_with(&format!("hides {}", file(later)))
+        );
+        sandbox.set_up(&options(&[])).await.unwrap();
+        assert_eq!(failure(), None);
+    }
+    fs::remove_file(sandbox.path(&file("ghcr.io/company.crt"))).unwrap();
+    assert!(
+        failure().unwrap().contains("hides"),
+        "`_default` applies again"
+    );
     sandbox.set_up(&options(&[])).await.unwrap();
-    assert_eq!(doctor(&sandbox), None);
+    assert_eq!(failure(), None);
     let text = sandbox.read(&file("_default/hosts.toml"));
     assert!(
         text.contains("ca = [\"ca.crt\"]\nclient = [[\"me.cert\", \"me.cert\"]]\n[host."),
@@ -185,7 +204,13 @@ async fn a_new_host_file_names_the_certificates_that_it_hides() {
     assert!(
         sandbox
             .read(&file("quay.io/hosts.toml"))
-            .contains(&file("_default/ca.crt"))
+            .contains("../_default/ca.crt")
+    );
+    sandbox.write(&file("_default/hosts.toml"), "[host.'cache.example']");
+    assert!(
+        failure()
+            .unwrap()
+            .ends_with(&format!("hides {}", file("_default/hosts.toml")))
     );
     let cached = [
         (CONFIG, WITH_HOSTS),

@@ -85,7 +85,9 @@ async fn named_registry_is_added_to_the_defaults() {
     sandbox.set_up(&options(&[])).await.unwrap();
     sandbox.set_up(&named).await.unwrap();
     assert!(sandbox.read(EVERY).contains(MIRROR));
-    assert!(!sandbox.path(HUB).exists(), "every one is enough");
+    for file in [HUB, "/etc/containerd/certs.d/reg.example:5000/hosts.toml"] {
+        assert_eq!(sandbox.read(file).matches(MIRROR).count(), 2);
+    }
     assert!(sandbox.read("/etc/docker/daemon.json").contains(MIRROR));
     let drop_in: toml::Table = sandbox.read(DROP_IN).parse().unwrap();
     let tables = drop_in["registry"].as_array().unwrap();
@@ -106,17 +108,17 @@ async fn named_registry_is_added_to_the_defaults() {
 }
 
 #[tokio::test]
-async fn files_with_one_entry_get_two_and_are_restored() {
+async fn files_with_the_redirect_are_rewritten_and_restored() {
     let sandbox = Sandbox::new(WITH_DIRECTORIES);
     let before = sandbox.snapshot();
-    let table = format!("[host.\"{MIRROR}\"]\n  capabilities = [\"pull\", \"resolve\"]\n");
+    let table = format!("[host.\"{MIRROR}/redirect\"]\n[host.\"{MIRROR}\"]\n");
     let target = |path: &str, edit| TargetFile {
         path: path.into(),
         edit,
     };
     let added = AddedTables {
         before: table.clone(),
-        after: String::new(),
+        ..AddedTables::default()
     };
     let targets = [
         target(HUB, Edit::Hosts(added)),
@@ -128,11 +130,17 @@ async fn files_with_one_entry_get_two_and_are_restored() {
     editor.commit(&plan).unwrap();
     editor.close().unwrap();
 
-    sandbox.set_up(&options(&[])).await.unwrap();
-    for (file, first) in [(HUB, "/first"), (EVERY, "/redirect")] {
+    let is_reported = || {
+        let findings = crate::check_host(&sandbox.host(), &options(&[]), None);
+        findings.iter().any(|it| it.found.contains("/redirect"))
+    };
+    assert!(is_reported());
+    let report = sandbox.set_up(&options(&[])).await.unwrap().to_string();
+    assert!(!is_reported() && !report.contains("turns off"), "{report}");
+    for (file, entries) in [(HUB, 2), (EVERY, 1)] {
         let text = sandbox.read(file);
         assert!(
-            text.contains(first) && text.matches(MIRROR).count() == 2,
+            text.contains("/first") && text.matches(MIRROR).count() == entries,
             "{text}"
         );
     }

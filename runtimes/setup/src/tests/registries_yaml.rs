@@ -1,51 +1,44 @@
 //! The registries that k3s and RKE2 pull through the mirror, according to the way in which k3s
 //! creates containerd's hosts.toml files (`getHostConfigs`).
 
+use darner_service::config::KNOWN;
+
 use super::super::edit::yaml;
 use super::*;
 
 const FILE: &str = "/etc/rancher/k3s/registries.yaml";
-const REDIRECT: &str = "http://127.0.0.1:7420/redirect/v2";
 const FIRST: &str = "http://127.0.0.1:7420/first/v2";
 const DIGESTS: &str = "http://127.0.0.1:7420/digests/v2";
 
 /// The text of a file, and the directories of hosts.toml files that k3s creates for it after `setup`,
 /// each with its first endpoint. containerd uses `_default` only for registries without a
-/// directory.
+/// directory. All built-in registries have one too.
 const SAMPLES: &[(&str, &[(&str, &str)])] = &[
-    ("", &[("_default", REDIRECT)]),
+    ("", &[("_default", FIRST)]),
     (
         "configs:\n  a.test:\n    auth: {username: u}\n  b.test:\n    tls: {ca_file: /b}\n  c.test: {}\n",
-        &[
-            ("_default", REDIRECT),
-            ("a.test", DIGESTS),
-            ("b.test", FIRST),
-        ],
+        &[("_default", FIRST), ("a.test", DIGESTS), ("b.test", FIRST)],
     ),
     (
         "mirrors:\n  a.test:\n  b.test:\nconfigs:\n  a.test:\n    auth: {username: u}\n",
-        &[
-            ("_default", REDIRECT),
-            ("a.test", DIGESTS),
-            ("b.test", FIRST),
-        ],
+        &[("_default", FIRST), ("a.test", DIGESTS), ("b.test", FIRST)],
     ),
     (
         "mirrors:\n  a.test:\n    endpoint: [https://b.test]\nconfigs:\n  b.test:\n    auth: {username: u}\n",
         &[
-            ("_default", REDIRECT),
+            ("_default", FIRST),
             ("a.test", "https://b.test"),
             ("b.test", DIGESTS),
         ],
     ),
     (
         "configs:\n  ghcr.io:\n    auth: {username: u}\n",
-        &[("_default", REDIRECT), ("ghcr.io", FIRST)],
+        &[("_default", FIRST)],
     ),
-    ("\"mirrors\":\n  \"*\":\n", &[("_default", REDIRECT)]),
+    ("\"mirrors\":\n  \"*\":\n", &[("_default", FIRST)]),
     (
         r#"{"configs":{"a.test":{"auth":{"username":"u"}}},"mirrors":{"*":{}}}"#,
-        &[("_default", REDIRECT), ("a.test", DIGESTS)],
+        &[("_default", FIRST), ("a.test", DIGESTS)],
     ),
 ];
 
@@ -78,12 +71,12 @@ async fn every_registry_uses_the_mirror_or_its_existing_endpoints() {
         let before = sandbox.snapshot();
         sandbox.set_up(&options(&[])).await.unwrap();
         let edited = sandbox.read(FILE);
-        let expected = expected
-            .iter()
-            .map(|(name, first)| ((*name).to_owned(), (*first).to_owned()));
+        let built_in = KNOWN.map(|(name, _)| (name, FIRST));
+        let expected = expected.iter().chain(&built_in);
+        let expected = expected.map(|(name, first)| ((*name).to_owned(), (*first).to_owned()));
         assert_eq!(
-            directories(&edited),
-            expected.collect::<Vec<_>>(),
+            BTreeMap::from_iter(directories(&edited)),
+            BTreeMap::from_iter(expected),
             "{edited}"
         );
         assert!(crate::runtimes::k3s::bypassing(&edited, "127.0.0.1:7420").is_empty());
@@ -173,18 +166,21 @@ async fn no_registry_is_shared_with_other_nodes_that_was_not() {
     ] {
         for (mirrors, asked) in [
             ("mirrors:\n  ghcr.io:\n", &["ghcr.io"][..]),
-            ("mirrors:\n  \"*\":\n", &["*", "a.test"]),
+            ("mirrors:\n  \"*\":\n", &["*", "a.test", "ghcr.io"]),
         ] {
             let registries = format!("{mirrors}{configs}");
             let sandbox = Sandbox::new(&[(path, text), (FILE, &registries)]);
             let report = sandbox.set_up(&options(&[])).await.unwrap().to_string();
             let edited = sandbox.read(FILE);
             let mut names = yaml::registries(&edited).unwrap();
+            names.retain(|it| {
+                it == "ghcr.io" || !asked.contains(&"*") || KNOWN.iter().all(|(name, _)| name != it)
+            });
             names.sort();
             assert_eq!(names, asked, "{edited}");
             for name in names {
                 let expected = match name.as_str() {
-                    "*" => &[REDIRECT, MIRROR][..],
+                    "*" => &[FIRST][..],
                     "ghcr.io" => &[FIRST, "https://ghcr.io", MIRROR],
                     _ => &[DIGESTS],
                 };
@@ -238,4 +234,12 @@ async fn rewritten_names_and_credentials_are_reported() {
         report.contains("private images of b.test bypass"),
         "{report}"
     );
+}
+
+#[tokio::test]
+async fn no_entry_hides_an_operators_endpoints_for_every_registry() {
+    let text = format!("mirrors:\n  \"*\":\n    endpoint: [{FIRST}, https://cache.test]\n");
+    let sandbox = Sandbox::new(&[(FILE, &text)]);
+    sandbox.set_up(&options(&[])).await.unwrap();
+    assert_eq!(sandbox.read(FILE), text);
 }

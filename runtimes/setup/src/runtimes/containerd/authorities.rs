@@ -7,7 +7,7 @@
 //! them. With the chart they must be in `certsDir` or below `/etc`, and those outside the sidecar's mounts are read only
 //! when the pod starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -86,14 +86,16 @@ pub(crate) struct AuthorityFile<'a> {
 }
 
 fn authorities_in(node: &HostRoot, directory: &RegistryDirectory) -> Vec<HostAuthority> {
-    let found = authority_files(node, directory)
-        .into_iter()
-        .filter_map(|file| {
-            Some(HostAuthority {
-                pem: valid_certificates(&file.host.text(file.path)?),
-                origin: file.origin,
-            })
-        });
+    let mut files = authority_files(node, directory);
+    // Darner's files name the mirror twice, and the registry both in a table and as `server`.
+    let mut seen = BTreeSet::new();
+    files.retain(|it| seen.insert((it.origin.clone(), it.path.clone())));
+    let found = files.into_iter().filter_map(|file| {
+        Some(HostAuthority {
+            pem: valid_certificates(&file.host.text(file.path)?),
+            origin: file.origin,
+        })
+    });
     found.collect()
 }
 

@@ -3,6 +3,9 @@
 //! The mirror comes first, and all else stays: the hosts that are asked, their order, and what is trusted. A new file hides
 //! what applied to its registries before, so it repeats that. Where the mirror would go around a host, it is left out.
 //!
+//! Held tags need a registry's own directory, with its hosts between the mirror's two entries. Such a directory is made only where
+//! the registry has none, and only while darner puts the mirror into `_default`.
+//!
 //! A registry with a login in containerd's settings gets a directory of its own, with the entry [`DIGESTS`].
 //!
 //! A `hosts.toml` is not adopted if it has headers or a host with only one of `pull` and `resolve`, or if it is in
@@ -23,7 +26,7 @@ use crate::file_kind::FileKind;
 use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
 use crate::mirror_entries::DIGESTS;
 use crate::options::{Adoption, SetupOptions};
-use crate::plan::{Edit, HostView, TargetFile};
+use crate::plan::{CA_FILE, Edit, HostView, OURS, TargetFile};
 use crate::step::partial;
 
 /// How k3s and RKE2 begin their hosts.toml files, which they write again at each start.
@@ -40,6 +43,8 @@ pub(crate) struct HostFilePlanner<'a> {
     /// The first lines of a new file.
     pub(crate) heading: &'a str,
     pub(crate) fields: HostFields,
+    /// The registries that are to get held tags in an outage.
+    pub(crate) covered: &'a [&'a str],
     /// The hosts for which containerd's settings have a login.
     pub(crate) logins: &'a [RegistryName],
     /// False if the files are for nerdctl, which sends a mirror only a login for that mirror.
@@ -52,6 +57,17 @@ pub(crate) struct HostFilePlan {
     pub(crate) files: Vec<TargetFile>,
     /// The registries that bypass the mirror.
     pub(crate) left: Vec<(RegistryDirectory, Obstacle)>,
+    /// The registries that have a directory only for held tags.
+    pub(crate) covered: Vec<String>,
+}
+
+impl HostFilePlan {
+    fn adds_mirror_to(&self, place: &RegistryDirectory) -> bool {
+        let is_added = |it: &TargetFile| {
+            it.path == place.file() && it.edit != Edit::Hosts(AddedTables::default())
+        };
+        self.files.iter().any(is_added) && self.left.iter().all(|(it, _)| it.path != place.path)
+    }
 }
 
 impl HostFilePlanner<'_> {
@@ -70,17 +86,13 @@ impl HostFilePlanner<'_> {
             let own = theirs.iter().filter(|it| !it.is_default());
             own.map(|it| it.registry.as_str())
                 .chain(self.logins_under_default(&root, &theirs))
-                .chain(
-                    self.same_for_all()
-                        .filter(|name| theirs.iter().all(|it| it.registry != *name)),
-                )
                 .chain([DEFAULT_DIRECTORY])
                 .collect()
         };
         let mut plan = HostFilePlan::default();
         // Why a new `_default` would hide files that are not repeated.
         let mut hidden = self.unseen_root();
-        for registry in registries {
+        for &registry in &registries {
             let place = root.directory_of(registry);
             let source = [registry, DEFAULT_DIRECTORY]
                 .iter()
@@ -101,17 +113,38 @@ impl HostFilePlanner<'_> {
                 Err(obstacle) => plan.left.push((place, obstacle)),
             }
         }
+        if plan.adds_mirror_to(&root.directory_of(DEFAULT_DIRECTORY)) {
+            let default = theirs.iter().find(|it| it.is_default());
+            for &registry in self.covered.iter().filter(|it| !registries.contains(*it)) {
+                if let Some(file) = self.cover(&root.directory_of(registry), default) {
+                    // Before `_default`, for which a new node's pods wait.
+                    plan.files.insert(plan.covered.len(), file);
+                    plan.covered.push(registry.to_owned());
+                }
+            }
+        }
         plan
     }
 
-    /// The registries that need a directory of their own, since the mirror does not know that it may resolve their tags.
-    fn same_for_all(&self) -> impl Iterator<Item = &str> {
-        let names = self
-            .options
-            .same_for_all
-            .iter()
-            .filter(|_| !self.sends_credentials);
-        names.map(RegistryName::as_str)
+    /// The file of a registry that would otherwise use `_default`, whose settings are in `default`. `None` if a link or a file
+    /// has the directory's name, or if those settings cannot be repeated.
+    fn cover(
+        &self,
+        place: &RegistryDirectory,
+        default: Option<&RegistryDirectory>,
+    ) -> Option<TargetFile> {
+        let name = place.path.file_name().filter(|it| *it != CA_FILE)?;
+        let found = self.view.host.resolve(self.hosts_dir).join(name);
+        if found.symlink_metadata().is_ok_and(|it| !it.is_dir()) {
+            return None;
+        }
+        let mut copied = HostFilePlan::default();
+        let edit = match default {
+            Some(source) => self.copy(source, place, &mut copied).ok()?,
+            None => self.with_mirror(place, &HostList::default()),
+        };
+        let path = place.file();
+        copied.left.is_empty().then_some(TargetFile { path, edit })
     }
 
     fn logins_that_may_change_tags(&self) -> impl Iterator<Item = &str> {
@@ -183,7 +216,10 @@ impl HostFilePlanner<'_> {
         let entry = self.view.journal.files.get(&place.file());
         let Some(text) = self.view.base_text(&place.file()).map_err(unusable)? else {
             let is_empty = beside == HostList::default();
-            return if self.is_wanted(place) || (!is_empty && (may_adopt("") || entry.is_some())) {
+            // Certificates that are put beside darner's file are carried into it. A pod keeps no journal.
+            let written = self.view.host.text(place.file());
+            let was_ours = entry.is_some() || written.is_some_and(|it| it.starts_with(OURS));
+            return if self.is_wanted(place) || (!is_empty && (was_ours || may_adopt(""))) {
                 Ok(self.with_mirror(place, &beside))
             } else if is_empty {
                 Err(Obstacle::Empty)
@@ -224,14 +260,19 @@ impl HostFilePlanner<'_> {
             .base_text(&source.file())
             .map_err(|_| hides("cannot be read from here"))?;
         let beside = source.certificates();
+        // A pod has the written directory under another path than containerd.
+        let directory = source
+            .path
+            .strip_prefix(self.hosts_dir)
+            .map_or_else(|_| source.path.clone(), |name| Path::new("..").join(name));
         let Some(text) = text.filter(|text| !text.is_empty()) else {
-            return Ok(self.with_mirror(place, &beside.moved_from(&source.path)));
+            return Ok(self.with_mirror(place, &beside.moved_from(&directory)));
         };
         let invalid = |_| hides("has an invalid hosts.toml");
         let text = hosts::strip(&text).map_err(invalid)?;
         let list = HostList::parse(&text)
             .map_err(invalid)?
-            .moved_from(&source.path);
+            .moved_from(&directory);
         if list.has_headers() {
             return Err(hides("has headers that may be secret"));
         }
@@ -258,10 +299,7 @@ impl HostFilePlanner<'_> {
         let (registry, mirror) = (&place.registry, &self.options.mirror);
         let mut logins = self.logins_that_may_change_tags();
         if !place.is_default() && logins.any(|host| list.asks(registry, host)) {
-            return AddedTables {
-                before: hosts::table(&format!("{mirror}{DIGESTS}"), &self.fields),
-                after: String::new(),
-            };
+            return AddedTables::only(&format!("{mirror}{DIGESTS}"), &self.fields);
         }
         if self.sends_credentials {
             return list.mirror_tables(registry, mirror, &self.fields);

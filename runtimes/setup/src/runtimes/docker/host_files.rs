@@ -1,5 +1,5 @@
-//! Docker's hosts.toml files: between the mirror's two entries, they name all hosts that Docker would use for the
-//! registry without the file.
+//! Docker's hosts.toml files: after the mirror's first entry, they name all hosts that Docker would use for the
+//! registry without the file. The second entry follows only with `--held-tags`.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ use crate::edit::json;
 use crate::file_kind::FileKind;
 use crate::host::HostRoot;
 use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle, host_of, own_host};
+use crate::mirror_entries::FIRST;
 use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, PlanError, TargetFile};
 
@@ -104,17 +105,27 @@ pub(super) fn plan(
     Ok(match admitted {
         Ok(list) => HostFile::Write(TargetFile {
             path,
-            edit: Edit::Hosts(list.mirror_tables(
-                registry,
-                &options.mirror_without_login(registry),
-                fields,
-            )),
+            edit: Edit::Hosts(mirror_tables(&list, registry, options, fields)),
         }),
         Err(obstacle) => HostFile::Foreign {
             names_hosts: names_hosts(&theirs),
             obstacle,
         },
     })
+}
+
+fn mirror_tables(
+    list: &HostList,
+    registry: &str,
+    options: &SetupOptions,
+    fields: &HostFields,
+) -> AddedTables {
+    let mirror = options.mirror_without_login(registry);
+    if options.held_tags {
+        list.mirror_tables(registry, &mirror, fields)
+    } else {
+        AddedTables::only(&format!("{mirror}{FIRST}"), fields)
+    }
 }
 
 pub(super) fn read(host: &HostRoot, name: &str) -> Option<String> {
@@ -141,11 +152,14 @@ fn directories(name: &str) -> Vec<PathBuf> {
 
 /// Whether a directory exists and contains more than a hosts.toml that darner created.
 fn is_foreign(view: HostView<'_>, directory: &Path) -> bool {
-    let entry = view.journal.files.get(&directory.join(HOSTS_FILE));
+    let file = directory.join(HOSTS_FILE);
+    let entry = view.journal.files.get(&file);
     let was_made =
         entry.is_some_and(|entry| entry.directories.iter().any(|made| made == directory));
     let files = view.host.list(directory);
-    let has_only_ours = was_made && files.iter().all(|name| name == HOSTS_FILE);
+    let has_only_ours = was_made
+        && files.iter().all(|name| name == HOSTS_FILE)
+        && matches!(view.base(&file), Ok(None));
     view.host.exists(directory) && !has_only_ours
 }
 
@@ -158,18 +172,21 @@ fn text(
     fields: &HostFields,
     certificates: &HostList,
 ) -> String {
-    let AddedTables { before, after } =
-        certificates.mirror_tables(name, &options.mirror_without_login(name), fields);
+    let AddedTables {
+        root,
+        before,
+        after,
+    } = mirror_tables(certificates, name, options, fields);
     let certificates = &certificates.text();
     let others = settings.mirrors.iter().filter(|_| name == HUB);
     let others = others.filter(|mirror| !json::is_same_mirror(mirror, &options.mirror));
-    // `after` has that table.
+    // `after` or the root has that host.
     let others = others.filter(|mirror| host_of(mirror) != own_host(HUB));
     let others: String = others
         .filter_map(|mirror| other_mirror(settings, mirror, certificates))
         .collect();
     format!(
-        "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{certificates}{before}{others}{after}"
+        "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{root}{certificates}{before}{others}{after}"
     )
 }
 

@@ -34,6 +34,7 @@ fn options(registries: &[&str]) -> SetupOptions {
         wants_plain_http: true,
         is_ca_from_outside: false,
         adopt: crate::Adoption::None,
+        held_tags: false,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
@@ -149,13 +150,30 @@ fn host_file_keeps_dockers_previous_mirrors_and_certificates() {
         ("/etc/docker/certs.d/_default/a.cert", ""),
         ("/etc/docker/certs.d/_default/a.key", ""),
     ]);
-    let targets = planned(&host, "28.5.2", &options(&[]));
+    let first_only = text(&planned(&host, "28.5.2", &options(&[])), HUB_FILE);
+    let order = [
+        "docker.io/ca.crt",
+        "7420/first\"",
+        "a.example/hub\"",
+        "b.example",
+    ];
+    assert!(
+        order.map(|it| first_only.find(it).unwrap()).is_sorted()
+            && first_only.matches("[host.").count() == 3,
+        "{first_only}"
+    );
+
+    let held = SetupOptions {
+        held_tags: true,
+        ..options(&[])
+    };
+    let targets = planned(&host, "28.5.2", &held);
     let hub: toml::Table = text(&targets, HUB_FILE).parse().unwrap();
     let order = [
         "7420/first\"",
         "a.example/hub\"",
         "b.example",
-        "registry-1.docker.io",
+        "registry-1.docker.io\"]",
         "7420\"",
     ];
     assert_eq!(hub["host"].as_table().unwrap().len(), order.len(), "{hub}");
@@ -242,9 +260,20 @@ fn detects_mirrors_that_disable_tls_checks_for_docker_hub() {
 #[test]
 fn only_versions_that_accept_a_path_get_the_first_entry_in_registry_mirrors() {
     let (_root, host) = host(&[(FILE, "{}")]);
-    for (version, lists_twice) in [("24.0.7", false), ("unknown", false), ("25.0.0", true)] {
-        let targets = planned(&host, version, &options(&[]));
+    for (version, held_tags, entries) in [
+        ("24.0.7", true, DockerEntries::Plain),
+        ("unknown", false, DockerEntries::Plain),
+        ("25.0.0", false, DockerEntries::First),
+        ("25.0.0", true, DockerEntries::Both),
+    ] {
+        let options = SetupOptions {
+            held_tags,
+            ..options(&[])
+        };
+        let targets = planned(&host, version, &options);
         let edit = &targets.files.last().unwrap().edit;
-        assert_eq!(edit, &Edit::DaemonJson { lists_twice }, "{version}");
+        assert_eq!(edit, &Edit::DaemonJson(entries), "{version}");
+        let has_note = targets.notes.iter().any(|it| it == ONLY_PLAIN_ADDRESS);
+        assert_eq!(has_note, entries == DockerEntries::Plain, "{version}");
     }
 }
