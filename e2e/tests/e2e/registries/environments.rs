@@ -19,6 +19,7 @@ use darner_e2e::network::environments::{
     Environment, Firewall, LoginKind, NodeFiles, Obstacle, RegistryKind, Sides, pairs,
 };
 use darner_e2e::registry::quirks::RecordedWaits;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule};
 use darner_e2e::wait::{self, check_time};
 use darner_e2e::{darner, machine, process};
 use futures_util::future::try_join_all;
@@ -362,7 +363,8 @@ fn containerd_is_not_sent_to_a_maintenance_page() {
         let _cluster = site.install(&nodes).await?;
         let image = site.registry.push("team/app", &LAYERS[..2]);
         pull(site, &nodes[0], &image).await.0?;
-        site.registry.mock.fail(Some(StatusCode::OK));
+        let page = InjectionRule::new("/v2/", InjectedFault::Status(200));
+        site.registry.mock.rule(page);
         pull(site, &nodes[0], &image).await.0
     });
 }
