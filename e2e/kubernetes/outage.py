@@ -138,7 +138,7 @@ def company_outage(cluster: Cluster) -> None:
         assert directories(node) & {"docker.io", NAMED, UNNAMED} == {"docker.io", NAMED}
 
     def image_id(node: Node) -> str:
-        return node.crictl("images", "--quiet", unnamed, stderr=subprocess.DEVNULL).strip()
+        return json.loads(node.crictl("inspecti", unnamed, stderr=subprocess.DEVNULL))["status"]["id"]
 
     old = cluster.nodes[0]
     node_images = export_node_images(old)
