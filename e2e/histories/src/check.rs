@@ -11,26 +11,25 @@ use darner_e2e::data::image::TestImage;
 use darner_proto::digest::Digest;
 use futures_util::future::join_all;
 use http::Method;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{RegistryHost, RuntimeClient};
+use crate::client::{CONTAINERD_AGENT, ClientSettings, DOCKER_AGENT, RegistryHost, RuntimeClient};
 use crate::event::{
     Access, DrawnImage, DrawnName, DrawnNode, DrawnPull, DrawnRepository, ImageKind, Login, Member,
-    OutageKind, REGISTRIES, list,
+    OutageKind, REGISTRIES, RuntimeSetup, list,
 };
 use crate::model::{ClusterModel, Promise, PullOutcome};
 use crate::nodes::AgingNodes;
 use crate::registry::{PROVOKING, Registries};
 use crate::runtime::AgingRuntime;
+use crate::sidecar::SimulatedSidecar;
 
 /// The slowest registry takes half a minute for each manifest, and the runtime tries three hosts.
 const PULL_TIMEOUT: Duration = Duration::from_secs(180);
-/// A held tag resolves within this time at a hanging registry.
-const HELD_TAG_WITHIN: Duration = Duration::from_secs(27);
-/// Before it challenges the runtime, a mirror may look a digest up anonymously.
-const HELD_DIGEST_WITHIN: Duration = Duration::from_secs(30);
 /// A request that need not succeed counts as failed after this long. The mirror has responded by then.
 const FAILED_AFTER: Duration = Duration::from_secs(32);
+/// The kubelet's pause after its first failed attempt.
+const KUBELET_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A broken promise.
 #[derive(Debug)]
@@ -78,6 +77,7 @@ impl std::error::Error for WrongContent {}
 pub(super) struct NodeClients<'a> {
     node: DrawnNode,
     mirror: SocketAddr,
+    sidecar: Option<Arc<SimulatedSidecar>>,
     model: &'a ClusterModel,
     registries: &'a Arc<Registries>,
     images: &'a BTreeMap<DrawnImage, TestImage>,
@@ -94,6 +94,7 @@ impl<'a> NodeClients<'a> {
         Self {
             node,
             mirror: nodes.front_end(Member::Mirror(node)),
+            sidecar: nodes.sidecar(node),
             model,
             registries,
             images,
@@ -102,7 +103,25 @@ impl<'a> NodeClients<'a> {
 
     fn client(&self, repository: DrawnRepository, login: Login) -> RuntimeClient {
         let name = (repository.registry, repository.name());
-        RuntimeClient::new(self.mirror, self.registries, name, login)
+        RuntimeClient::new(self.settings(name.0), self.registries, name, login)
+    }
+
+    fn settings(&self, registry: &str) -> ClientSettings {
+        let has_containerd = self.node.has_containerd();
+        ClientSettings {
+            mirror: self.mirror,
+            agent: if has_containerd {
+                CONTAINERD_AGENT
+            } else {
+                DOCKER_AGENT
+            },
+            lists_plain_address: match &self.sidecar {
+                Some(sidecar) if self.node.needs_sidecar(registry) => {
+                    sidecar.has_directory(registry)
+                }
+                _ => self.node.setup != RuntimeSetup::FirstEntryOnly,
+            },
+        }
     }
 
     /// One of the two without access.
@@ -126,8 +145,20 @@ impl<'a> NodeClients<'a> {
             FAILED_AFTER
         };
         let mut outcome = PullOutcome::default();
-        let ended = timeout(limit, self.try_pull(runtime, pull, promise, &mut outcome)).await;
-        let ended = ended.unwrap_or_else(|_| Err(anyhow!("no end after {limit:?}")));
+        let registry = pull.name.repository().registry;
+        let may_retry =
+            promise.may_take_two_attempts && !self.settings(registry).lists_plain_address;
+        let mut attempt = async |outcome: &mut PullOutcome| {
+            let ended = timeout(limit, self.try_pull(runtime, pull, promise, outcome)).await;
+            ended.unwrap_or_else(|_| Err(anyhow!("no end after {limit:?}")))
+        };
+        let mut ended = attempt(&mut outcome).await;
+        let has_got_nothing =
+            |it: &anyhow::Error| outcome.resolved.is_none() && !it.is::<WrongContent>();
+        if may_retry && ended.as_ref().is_err_and(has_got_nothing) {
+            sleep(KUBELET_BACKOFF).await;
+            ended = attempt(&mut outcome).await;
+        }
         let text = match (outcome.resolved, ended) {
             (Some(image), _) if !promise.allowed.contains(&image) => {
                 format!(
@@ -156,11 +187,9 @@ impl<'a> NodeClients<'a> {
     ) -> Result<()> {
         let (model, repository) = (self.model, pull.name.repository());
         let (mut client, began_at) = (self.client(repository, pull.login), Instant::now());
-        let (reference, limit) = match pull.name {
-            DrawnName::Tag(tag) => (tag.name(), HELD_TAG_WITHIN),
-            DrawnName::Digest(image) => {
-                (self.images[&image].digest.to_string(), HELD_DIGEST_WITHIN)
-            }
+        let reference = match pull.name {
+            DrawnName::Tag(tag) => tag.name(),
+            DrawnName::Digest(image) => self.images[&image].digest.to_string(),
         };
         let digest = client.resolve(&reference).await?;
         let (waited, has_resolved_directly) = (began_at.elapsed(), client.has_bypassed_mirror);
@@ -174,7 +203,7 @@ impl<'a> NodeClients<'a> {
         if !promise.must_succeed {
             return Ok(());
         }
-        // The registry, as the runtime's last host, would hide a mirror that fails.
+        // The registry, as the runtime's next host, would hide a mirror that fails.
         ensure!(
             !has_resolved_directly && !client.has_bypassed_mirror
                 || model.outage.is_some()
@@ -182,7 +211,7 @@ impl<'a> NodeClients<'a> {
             "the mirror has left it to the registry"
         );
         ensure!(
-            waited <= limit || model.responds(repository) || !model.disturbed.is_empty(),
+            promise.resolves_within.is_none_or(|limit| waited <= limit),
             "the name has taken {waited:?}"
         );
         Ok(())
@@ -221,15 +250,26 @@ impl<'a> NodeClients<'a> {
             }
         }
         // The first pull of an image teaches the node all of it, so tags and digests take turns to be first.
-        let (first, second): (Vec<_>, Vec<_>) = pulls.into_iter().partition(|(pull, promise)| {
-            let is_tag = matches!(pull.name, DrawnName::Tag(_));
-            !promise.must_succeed
-                || is_tag == (pull.name.repository().number + node.number).is_multiple_of(2)
-        });
+        let (first, mut second): (Vec<_>, Vec<_>) =
+            pulls.into_iter().partition(|(pull, promise)| {
+                let is_tag = matches!(pull.name, DrawnName::Tag(_));
+                !promise.must_succeed
+                    || is_tag == (pull.name.repository().number + node.number).is_multiple_of(2)
+            });
         let mut violations = Vec::from_iter(self.compare_refusals().await);
         let (pulled, leaks, ()) =
             tokio::join!(self.pull_all(&first), self.check_closed(), self.provoke());
         violations.extend(pulled.into_iter().chain(leaks));
+        for (pull, promise) in &mut second {
+            let has_waited = |(earlier, promise): &(DrawnPull, Promise)| {
+                promise.must_succeed
+                    && matches!(earlier.name, DrawnName::Tag(_))
+                    && earlier.name.repository().registry == pull.name.repository().registry
+            };
+            if first.iter().any(has_waited) {
+                *promise = model.promise_after_held_tag(*pull);
+            }
+        }
         violations.extend(self.pull_all(&second).await);
         violations
     }
@@ -241,8 +281,8 @@ impl<'a> NodeClients<'a> {
             .filter(|_| self.model.outage.is_none());
         let names = working.flat_map(|it| PROVOKING.map(|name| (it, name.to_owned())));
         let provocations = names.map(async |name| {
-            let mut client =
-                RuntimeClient::new(self.mirror, self.registries, name, Login::Anonymous);
+            let settings = self.settings(name.0);
+            let mut client = RuntimeClient::new(settings, self.registries, name, Login::Anonymous);
             client.fetch("manifests/v1").await
         });
         join_all(provocations).await;

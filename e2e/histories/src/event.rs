@@ -117,6 +117,18 @@ pub(super) enum RuntimeKind {
 pub(super) struct DrawnNode {
     pub(super) number: usize,
     pub(super) runtime: RuntimeKind,
+    pub(super) setup: RuntimeSetup,
+}
+
+/// For which registries a runtime's settings list the mirror's plain address. All list its first entry, and then the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RuntimeSetup {
+    /// Each registry has its own directory. Docker needs `--held-tags` for that.
+    Named,
+    /// containerd has a directory for the [`HUB`], which is built in. The chart's sidecar writes another while its registry fails.
+    Sidecar,
+    /// Docker without `--held-tags`.
+    FirstEntryOnly,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,8 +148,30 @@ pub(super) enum Disturbance {
     Partitioned,
     /// It restarts with a certificate that has expired, and its manager is missing.
     Expired,
-    /// It reaches the other members, and no registry. Its runtime has a route of its own.
-    WithoutRoute,
+    /// It reaches the other members, and the registries fail for it alone. Its runtime has a route of its own.
+    WithoutRoute(RouteFault),
+    /// Its process has ended, as during an upgrade. Its runtime goes on pulling.
+    Stopped,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RouteFault {
+    Unreachable,
+    /// As when a proxy is down.
+    Refused,
+    /// The registries respond to its address with 403.
+    Forbidden,
+    /// The same with 429.
+    Limited,
+    /// It restarts with a `url` that names a cache, which responds with 503.
+    FailingCache,
+    HangingCache,
+}
+
+impl RouteFault {
+    pub(super) fn is_of_cache(self) -> bool {
+        matches!(self, Self::FailingCache | Self::HangingCache)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -239,6 +273,8 @@ pub(super) enum AgingEvent {
     /// The [liar](Member::Liar) pulls a foreign image under this tag. It joins before its first lie.
     Lie(DrawnTag),
     Pull(DrawnPull),
+    /// The registries fail as the pull begins, and are back after this time.
+    PullInBriefFailure(DrawnPull, Outage, Duration),
     /// The node must have evicted content by now.
     StoreOverflows(DrawnNode),
     /// The clocks jump, and the nodes then do what has become due.
@@ -285,6 +321,17 @@ impl DrawnPull {
             Access::Listed | Access::Unlisted => Login::Member,
         };
         Self { node, name, login }
+    }
+}
+
+impl DrawnNode {
+    pub(super) fn has_containerd(self) -> bool {
+        self.runtime != RuntimeKind::Docker
+    }
+
+    /// Whether the runtime lists the plain address for the registry only once the sidecar has learned of a failure.
+    pub(super) fn needs_sidecar(self, registry: &str) -> bool {
+        self.setup == RuntimeSetup::Sidecar && registry != HUB
     }
 }
 
@@ -433,7 +480,11 @@ impl fmt::Display for AgingEvent {
                 write!(out, "make {repository} private")
             }
             Self::Join(node, images) => {
-                write!(out, "{node} joins with {:?}", node.runtime)?;
+                write!(
+                    out,
+                    "{node} joins with {:?}, {:?}",
+                    node.runtime, node.setup
+                )?;
                 images.iter().try_for_each(|it| write!(out, ", {}", it.tag))
             }
             Self::Leave(node) => write!(out, "{node} leaves"),
@@ -455,6 +506,9 @@ impl fmt::Display for AgingEvent {
             Self::Recover => write!(out, "all members recover"),
             Self::Lie(tag) => write!(out, "the liar pulls the foreign image as {tag}"),
             Self::Pull(pull) => pull.fmt(out),
+            Self::PullInBriefFailure(pull, outage, lasts) => {
+                write!(out, "{pull}; for {lasts:?}: {}", failures(*outage))
+            }
             Self::StoreOverflows(node) => write!(out, "the store of {node} overflows"),
             Self::TimePasses(time) => match time.as_secs() / 60 {
                 minutes if minutes % 60 == 0 => write!(out, "{} h pass", minutes / 60),

@@ -3,15 +3,16 @@
 //! A fault needs several events that meet, which even chances seldom bring together. So a history is made of [`EPISODES`]. The
 //! seed decides which it has, their order, their nodes and images, and the time between them.
 
+pub(super) mod fixed;
+
 use std::time::Duration;
 
 use darner_e2e::data::random::SeededRandom;
-use darner_proto::scheduler::MAX_FOUND;
 
 use crate::event::{
     Access, AgingEvent, COMPANY, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnPull,
     DrawnRepository, DrawnTag, HUB, ImageKind, Login, Member, Opening, Outage, OutageKind,
-    REGISTRIES, RuntimeKind, Topology, Withdrawal,
+    REGISTRIES, RouteFault, RuntimeKind, RuntimeSetup, Topology, Withdrawal,
 };
 use crate::model::{ClusterModel, HOUR, LIMITED_COVER, RENEWED_WITHIN};
 
@@ -31,7 +32,16 @@ const LONG_STEPS: usize = 2;
 const ANSWERS_REUSED_FOR: Duration = MINUTE.saturating_mul(10);
 /// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds that a ping has in an outage.
 const STALLS_MS: [u64; 6] = [400, 1100, 1400, 1600, 1700, 1800];
-const CROWD: usize = 3 * MAX_FOUND;
+/// All end before a held tag is due.
+const BRIEF_FAILURES_MS: [u64; 4] = [1500, 6500, 9500, 13_500];
+const ROUTE_FAULTS: [RouteFault; 6] = [
+    RouteFault::Unreachable,
+    RouteFault::Refused,
+    RouteFault::Forbidden,
+    RouteFault::Limited,
+    RouteFault::FailingCache,
+    RouteFault::HangingCache,
+];
 const EPISODES_PER_HISTORY: usize = 7;
 /// The base layers that any image may have.
 const COMMON_BASES: usize = 2;
@@ -88,6 +98,10 @@ const EPISODES: &[Episode] = &[
     AgingDrawing::roll_out_from_slow_registry,
     AgingDrawing::lose_routes,
     AgingDrawing::lose_routes,
+    AgingDrawing::fail_briefly,
+    AgingDrawing::fail_briefly,
+    AgingDrawing::roll_out_past_stopped_mirror,
+    AgingDrawing::roll_out_past_stopped_mirror,
     AgingDrawing::lie,
     AgingDrawing::roll_out_beside_disturbance,
     AgingDrawing::share_base_across_registries,
@@ -114,6 +128,10 @@ const TAG_EPISODES: &[Episode] = &[
     AgingDrawing::lose_routes,
     AgingDrawing::lose_routes,
     AgingDrawing::lose_routes,
+    AgingDrawing::fail_briefly,
+    AgingDrawing::fail_briefly,
+    AgingDrawing::roll_out_past_stopped_mirror,
+    AgingDrawing::roll_out_past_stopped_mirror,
     AgingDrawing::lie,
     AgingDrawing::delete_tag,
     AgingDrawing::replace_node,
@@ -153,7 +171,7 @@ pub(super) fn draw(seed: u64) -> History {
 pub(super) fn draw_short(seed: u64) -> History {
     let mut drawing = AgingDrawing::of_seed(seed);
     for runtime in RUNTIMES {
-        drawing.join(runtime, Vec::new());
+        drawing.join_with_any_setup(runtime, Vec::new());
     }
     drawing.deploy();
     for _ in 0..2 {
@@ -167,190 +185,6 @@ pub(super) fn draw_short(seed: u64) -> History {
     }
     drawing.check_new_node();
     drawing.add(AgingEvent::Check(node));
-    drawing.into_history()
-}
-
-/// More nodes than a scheduler names pull a tag within seconds, and only one pulls it after it has moved. A round of renewals
-/// then costs no more than in a small cluster.
-pub(super) fn crowded(access: Access) -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
-    let old = drawing.push_as(access, None, None);
-    let nodes = Vec::from_iter((0..CROWD).map(|_| drawing.join(RuntimeKind::Docker, Vec::new())));
-    nodes
-        .iter()
-        .for_each(|node| drawing.pull(*node, old.by_tag()));
-    let new = drawing.push(old.tag, None);
-    drawing.pull(nodes[0], new.by_tag());
-    // No node can confirm a private tag without credentials, and one node's word does not outweigh the others.
-    if access != Access::Public {
-        // The two nodes then announce different periods, and the search must find both.
-        drawing.pass(MINUTE * 2);
-        drawing.pull(nodes[1], new.by_tag());
-    }
-    drawing.pass(RENEWED_WITHIN);
-    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
-    // A scheduler names other holders to each node.
-    (0..CROWD / 4).for_each(|_| drawing.on_new_node(AgingEvent::Check));
-    drawing.into_history()
-}
-
-/// A new node pulls a listed image, and the registry sends it not even a challenge.
-pub(super) fn without_challenge(topology: Topology) -> History {
-    let mut drawing = AgingDrawing::new(0, topology, Opening::Everywhere);
-    let image = drawing.push_private(Access::Listed);
-    let holder = drawing.join(RuntimeKind::Containerd, Vec::new());
-    drawing.pull(holder, image.by_tag());
-    drawing.add(AgingEvent::OutageBegins([OutageKind::RepositoriesHang; 2]));
-    drawing.on_new_node(AgingEvent::Check);
-    drawing.into_history()
-}
-
-/// While a public registry refuses everyone, a node that is cut off asks it for an image that only another node holds.
-pub(super) fn refused_while_cut_off() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
-    // In this order, the lone node's client pulls the holder's image anonymously.
-    let [lone, holder] = [(); 2].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
-    for node in [holder, lone, lone] {
-        let image = drawing.push_to_new_repository(Some(HUB), None);
-        drawing.pull(node, image.by_tag());
-    }
-    drawing.add(AgingEvent::OutageBegins([OutageKind::RefusesEveryone; 2]));
-    drawing.add(AgingEvent::Disturb(
-        vec![Member::Mirror(lone)],
-        Disturbance::Expired,
-    ));
-    drawing.add(AgingEvent::Check(lone));
-    drawing.add(AgingEvent::Recover);
-    drawing.add(AgingEvent::Check(lone));
-    drawing.into_history()
-}
-
-/// Without its database, a registry refuses an image while its only holder is cut off and the seed has lost its store.
-pub(super) fn refused_without_holder() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
-    // Of two nodes, one has a client that pulls the holder's image anonymously.
-    let [holder, first, second] = [(); 3].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
-    for node in [first, first, holder] {
-        let image = drawing.push_to_new_repository(Some(HUB), None);
-        drawing.pull(node, image.by_tag());
-    }
-    drawing.add(AgingEvent::OutageBegins([OutageKind::DatabaseFails; 2]));
-    drawing.add(AgingEvent::Disturb(
-        vec![Member::Mirror(holder)],
-        Disturbance::Expired,
-    ));
-    drawing.add(AgingEvent::ReplaceSeed {
-        number: 1,
-        keeps_store: false,
-    });
-    drawing.add(AgingEvent::Check(first));
-    drawing.add(AgingEvent::Check(second));
-    drawing.add(AgingEvent::Recover);
-    drawing.on_new_node(AgingEvent::Check);
-    drawing.into_history()
-}
-
-/// A seed misses the pull of a moved tag, and returns before any scheduler has given it up.
-pub(super) fn beside_paused_seed() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
-    let old = drawing.push_to_new_repository(Some(HUB), None);
-    let (holder, seed) = (
-        drawing.join(RuntimeKind::Docker, Vec::new()),
-        Member::Seed(1),
-    );
-    drawing.pull(holder, old.by_tag());
-    let new = drawing.push(old.tag, None);
-    drawing.add(AgingEvent::Disturb(vec![seed], Disturbance::Frozen));
-    drawing.pull(holder, new.by_tag());
-    drawing.add(AgingEvent::Recover);
-    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
-    drawing.on_new_node(AgingEvent::Check);
-    drawing.into_history()
-}
-
-/// Without seeds, a node pulls a tag while it cannot reach the other mirrors, and no scheduler notices that.
-pub(super) fn after_short_partition() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
-    let image = drawing.push_to_new_repository(Some(HUB), None);
-    let [holder, ..] = [(); 3].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
-    drawing.add(AgingEvent::TimePasses(HOUR));
-    drawing.add(AgingEvent::Disturb(
-        vec![Member::Mirror(holder)],
-        Disturbance::Partitioned,
-    ));
-    drawing.pull(holder, image.by_tag());
-    drawing.add(AgingEvent::Recover);
-    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
-    drawing.on_new_node(AgingEvent::Check);
-    drawing.into_history()
-}
-
-/// A holder of listed images loses its route. The registry works, and has told another node that one tag and one image are deleted.
-pub(super) fn deleted_beside_lost_route() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
-    let [holder, witness] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd, Vec::new()));
-    let [untagged, deleted] = [(); 2].map(|()| drawing.push_private(Access::Listed));
-    for (image, withdrawal) in [
-        (untagged, Withdrawal::DeleteTag(untagged.tag)),
-        (deleted, Withdrawal::DeleteImage(deleted)),
-    ] {
-        drawing.pull(holder, image.by_tag());
-        drawing.withdraw_before(witness, image, withdrawal);
-    }
-    drawing.add(AgingEvent::Disturb(
-        vec![Member::Mirror(holder)],
-        Disturbance::WithoutRoute,
-    ));
-    drawing.pass(HOUR);
-    drawing.add(AgingEvent::Check(holder));
-    drawing.into_history()
-}
-
-/// A held image is deleted, and the registry takes almost all of its time to say so.
-pub(super) fn deleted_at_slow_registry(topology: Topology) -> History {
-    let mut drawing = AgingDrawing::new(0, topology, Opening::Nowhere);
-    let [holder, other] = [(); 2].map(|()| drawing.join(RuntimeKind::Docker, Vec::new()));
-    let images = REGISTRIES.map(|it| drawing.push_to_new_repository(Some(it), None));
-    for image in images {
-        drawing.pull(holder, image.by_tag());
-        drawing.add(AgingEvent::Withdraw(Withdrawal::DeleteImage(image)));
-    }
-    drawing.pass(ANSWERS_REUSED_FOR);
-    let slow = OutageKind::SlowManifests(Duration::from_secs(24));
-    drawing.add(AgingEvent::OutageBegins([slow; 2]));
-    drawing.add(AgingEvent::Check(other));
-    drawing.add(AgingEvent::Check(holder));
-    drawing.into_history()
-}
-
-/// A tag has moved, and the registry's challenge, token and manifest take more than 25 seconds together.
-pub(super) fn moved_at_slow_registry() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
-    let node = drawing.join(RuntimeKind::Containerd, Vec::new());
-    let old = drawing.push_to_new_repository(Some(COMPANY), None);
-    drawing.pull(node, old.by_tag());
-    drawing.push(old.tag, Some(old.base));
-    // The mirror forgets the challenge and its token.
-    drawing.add(AgingEvent::Restart(vec![Member::Mirror(node)]));
-    let slow = OutageKind::Slow(Duration::from_secs(10));
-    drawing.add(AgingEvent::OutageBegins([slow; 2]));
-    drawing.pull(node, old.by_tag());
-    drawing.into_history()
-}
-
-/// A mirror loses its route right after a pull, and its runtime then pulls a tag that a liar withholds. No node holds the layers.
-pub(super) fn new_image_after_lost_route() -> History {
-    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
-    let [node, ..] = [(); 3].map(|()| drawing.join(RuntimeKind::Containerd, Vec::new()));
-    let first = drawing.push_to_new_repository(Some(COMPANY), None);
-    drawing.add(AgingEvent::Lie(first.tag));
-    drawing.pull(node, first.by_tag());
-    let next = drawing.push(first.tag, None);
-    drawing.add(AgingEvent::Disturb(
-        vec![Member::Mirror(node)],
-        Disturbance::WithoutRoute,
-    ));
-    drawing.pull(node, next.by_tag());
     drawing.into_history()
 }
 
@@ -404,7 +238,7 @@ impl AgingDrawing {
         let private = self.push_private(Access::Listed);
         for runtime in RUNTIMES {
             let has_images = runtime == RuntimeKind::Containerd;
-            self.join(
+            self.join_with_any_setup(
                 runtime,
                 if has_images {
                     vec![earlier, private]
@@ -460,10 +294,13 @@ impl AgingDrawing {
 
     /// The outage changes its kind once, and a new node joins in each part.
     fn fail(&mut self) {
-        let has_begun = match self.random.below(7) {
+        let has_begun = match self.random.below(8) {
             0 | 1 => self.roll_out_into_outage(),
-            2 => {
-                self.pull_beside_disturbance();
+            drawn @ (2 | 3) => {
+                match drawn {
+                    2 => self.pull_beside_disturbance(),
+                    _ => self.pull_past_stopped_mirror(),
+                }
                 let outage = self.outage();
                 self.add(AgingEvent::OutageBegins(outage));
                 self.add(AgingEvent::Recover);
@@ -505,7 +342,13 @@ impl AgingDrawing {
         if self.random.percent(70) {
             self.disturb();
         }
-        self.on_new_node(AgingEvent::Check);
+        let runtime = match self.random.percent(75) {
+            true => RuntimeKind::Containerd,
+            false => RuntimeKind::Docker,
+        };
+        let new = self.join_with_any_setup(runtime, Vec::new());
+        self.add(AgingEvent::Check(new));
+        self.add(AgingEvent::Leave(new));
         if !self.model.disturbed.is_empty() {
             self.add(AgingEvent::Recover);
         }
@@ -521,7 +364,7 @@ impl AgingDrawing {
     }
 
     fn on_new_node(&mut self, event: fn(DrawnNode) -> AgingEvent) {
-        let new = self.join(RuntimeKind::Docker, Vec::new());
+        let new = self.join(RuntimeKind::Containerd);
         self.add(event(new));
         self.add(AgingEvent::Leave(new));
     }
@@ -604,7 +447,50 @@ impl AgingDrawing {
         self.pass(HOUR);
     }
 
-    /// One member, all mirrors, or the seeds too have lost their route, and a tag may change meanwhile.
+    /// The registries fail for seconds, mostly right after a push. A second failure is no continuation of the first.
+    fn fail_briefly(&mut self) {
+        let Some(tag) = self.held_tag() else { return };
+        let node = self.any_node();
+        let pull = DrawnPull::of_workload(node, DrawnName::Tag(tag));
+        for _ in 0..=self.random.below(2) {
+            if self.random.percent(80) {
+                self.push(tag, None);
+            }
+            // A request that hangs is never answered, which is no brief failure.
+            let outage = self.outage().map(|it| match it.hangs() {
+                true => OutageKind::Unavailable,
+                false => it,
+            });
+            let lasts = Duration::from_millis(self.random.pick(&BRIEF_FAILURES_MS));
+            self.add(AgingEvent::PullInBriefFailure(pull, outage, lasts));
+            if self.random.percent(60) {
+                self.pull(node, pull.name);
+            }
+        }
+        if self.random.percent(50) {
+            self.pass(HOUR);
+        }
+    }
+
+    fn roll_out_past_stopped_mirror(&mut self) {
+        self.pull_past_stopped_mirror();
+        self.add(AgingEvent::Recover);
+    }
+
+    /// The tag may move on before the mirror is back, so that the registry no longer confirms the runtime's image.
+    fn pull_past_stopped_mirror(&mut self) {
+        let Some(tag) = self.held_tag() else { return };
+        let node = self.any_node();
+        self.push(tag, None);
+        let stopped = vec![Member::Mirror(node)];
+        self.add(AgingEvent::Disturb(stopped, Disturbance::Stopped));
+        self.pull(node, DrawnName::Tag(tag));
+        if self.random.percent(20) {
+            self.push(tag, None);
+        }
+    }
+
+    /// The registries fail for one member, for all mirrors, or for the seeds too. A tag may change meanwhile.
     fn lose_routes(&mut self) {
         let Some(tag) = self.held_tag() else { return };
         let node = self.any_node();
@@ -620,7 +506,8 @@ impl AgingDrawing {
                 .collect(),
             _ => self.model.members().collect(),
         };
-        self.add(AgingEvent::Disturb(members, Disturbance::WithoutRoute));
+        let how = Disturbance::WithoutRoute(self.random.pick(&ROUTE_FAULTS));
+        self.add(AgingEvent::Disturb(members, how));
         if self.random.percent(30) {
             self.pass(RENEWED_WITHIN);
         }
@@ -798,7 +685,7 @@ impl AgingDrawing {
         self.random.shuffle(&mut registries);
         let images = registries.map(|it| self.push_to_new_repository(Some(it), Some(base)));
         let runtime = self.random.pick(&RUNTIMES);
-        let passing = self.join(runtime, Vec::new());
+        let passing = self.join(runtime);
         let has_other_holder = self.model.seeds.is_empty() || self.random.percent(50);
         let staying = self.model.nodes[self.random.below(RUNTIMES.len())];
         for node in [passing]
@@ -889,7 +776,7 @@ impl AgingDrawing {
     /// Some of the old node's workloads move to the new one.
     fn replace_node(&mut self) {
         let old = self.any_node();
-        let new = self.join(old.runtime, Vec::new());
+        let new = self.join_as(old.runtime, old.setup, Vec::new());
         for image in Vec::from_iter(self.model.pushed.values().copied()) {
             let name = image.by_tag();
             let was_running = self.model.held.contains(&(Member::Mirror(old), image))
@@ -967,10 +854,32 @@ impl AgingDrawing {
         }
     }
 
-    fn join(&mut self, runtime: RuntimeKind, images: Vec<DrawnImage>) -> DrawnNode {
+    fn join(&mut self, runtime: RuntimeKind) -> DrawnNode {
+        self.join_as(runtime, RuntimeSetup::Named, Vec::new())
+    }
+
+    fn join_with_any_setup(&mut self, runtime: RuntimeKind, images: Vec<DrawnImage>) -> DrawnNode {
+        let other = match runtime {
+            RuntimeKind::Docker => RuntimeSetup::FirstEntryOnly,
+            RuntimeKind::Containerd | RuntimeKind::DiscardingContainerd => RuntimeSetup::Sidecar,
+        };
+        let setup = self.random.pick(&[RuntimeSetup::Named, other]);
+        self.join_as(runtime, setup, images)
+    }
+
+    fn join_as(
+        &mut self,
+        runtime: RuntimeKind,
+        setup: RuntimeSetup,
+        images: Vec<DrawnImage>,
+    ) -> DrawnNode {
         self.last_node += 1;
         let number = self.last_node;
-        let node = DrawnNode { number, runtime };
+        let node = DrawnNode {
+            number,
+            runtime,
+            setup,
+        };
         self.add(AgingEvent::Join(node, images));
         node
     }

@@ -28,6 +28,7 @@ mod registry;
 mod replay;
 mod report;
 mod runtime;
+mod sidecar;
 mod simulation;
 
 use std::collections::BTreeMap;
@@ -38,7 +39,7 @@ use std::thread;
 use anyhow::{Result, anyhow, ensure};
 use darner_e2e::machine::number_setting;
 
-use history::History;
+use history::{History, fixed};
 
 /// The binary's allocator, which is faster than the system's.
 #[global_allocator]
@@ -104,61 +105,61 @@ fn histories_that_have_found_faults_keep_the_promise() -> Result<()> {
 
 #[test]
 fn a_private_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> {
-    report::run(&history::crowded(event::Access::Listed))
+    report::run(&fixed::crowded(event::Access::Listed))
 }
 
 #[test]
 fn a_public_tag_resolves_to_its_newest_image_among_many_holders() -> Result<()> {
-    report::run(&history::crowded(event::Access::Public))
+    report::run(&fixed::crowded(event::Access::Public))
 }
 
 #[test]
 fn a_listed_image_opens_if_the_registry_hangs_before_its_challenge() -> Result<()> {
-    report::run(&history::without_challenge(event::Topology::OneSeed))?;
-    report::run(&history::without_challenge(event::Topology::WithoutSeeds))
+    report::run(&fixed::without_challenge(event::Topology::OneSeed))?;
+    report::run(&fixed::without_challenge(event::Topology::WithoutSeeds))
 }
 
 #[test]
 fn a_registry_that_refuses_everyone_withdraws_nothing_at_a_node_that_is_cut_off() -> Result<()> {
-    report::run(&history::refused_while_cut_off())
+    report::run(&fixed::refused_while_cut_off())
 }
 
 #[test]
 fn a_lost_database_withdraws_nothing_whose_holder_is_cut_off() -> Result<()> {
-    report::run(&history::refused_without_holder())
+    report::run(&fixed::refused_without_holder())
 }
 
 #[test]
 fn a_seed_learns_a_tag_that_has_moved_during_its_pause() -> Result<()> {
-    report::run(&history::beside_paused_seed())
+    report::run(&fixed::beside_paused_seed())
 }
 
 #[test]
 fn owners_learn_a_tag_that_was_pulled_during_a_partition() -> Result<()> {
-    report::run(&history::after_short_partition())
+    report::run(&fixed::after_short_partition())
 }
 
 #[test]
 fn a_mirror_without_a_route_withholds_what_another_has_seen_deleted() -> Result<()> {
-    report::run(&history::deleted_beside_lost_route())
+    report::run(&fixed::deleted_beside_lost_route())
 }
 
 #[test]
 fn a_slow_registrys_refusal_stands() -> Result<()> {
     for topology in [event::Topology::WithoutSeeds, event::Topology::TwoSeeds] {
-        report::run(&history::deleted_at_slow_registry(topology))?;
+        report::run(&fixed::deleted_at_slow_registry(topology))?;
     }
     Ok(())
 }
 
 #[test]
 fn a_moved_tag_arrives_if_each_response_comes_in_time() -> Result<()> {
-    report::run(&history::moved_at_slow_registry())
+    report::run(&fixed::moved_at_slow_registry())
 }
 
 #[test]
 fn layers_do_not_wait_for_a_route_that_the_tag_has_lacked() -> Result<()> {
-    report::run(&history::new_image_after_lost_route())
+    report::run(&fixed::new_image_after_lost_route())
 }
 
 /// Returns whether it has passed. A failure is printed at once.

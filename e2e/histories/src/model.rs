@@ -1,21 +1,25 @@
 //! Follows a history, and says what the cluster owes its clients. Pure.
 //!
-//! > A pull gets what a direct pull would get. If the registry's failure would fail that pull, it gets the image that the cluster
-//! > last pulled under that name.
+//! > While the registry works, a pull gets what a direct pull would get. Once it has stayed down, containerd gets the newest image
+//! > that the cluster has pulled under that name.
 //!
-//! The model knows only what clients and operators can see. Each of these limits is applied in one place, which cites its number:
+//! The model knows only what clients and operators can see. The promise has two exceptions, which are the first two of these limits.
+//! Each limit is applied in one place, which cites its number:
 //!
-//! 1. A registry that is slower than 25 seconds counts as failed.
-//! 2. If no mirror can reach a registry, the runtime's refusal there looks like an outage.
+//! 1. A registry that is slower than 25 seconds counts as down.
+//! 2. Where no mirror reaches a registry, the runtime's refusal there looks like an outage.
 //! 3. A private image needs `open_in_outage` on the node that pulls it and on one that holds it, and both must find the registry down.
-//!    Otherwise a credential keeps only the images that the registry has resolved for it in the last hour.
-//! 4. A tag that only one other mirror knows needs listing in `open_in_outage`, and fails even then if this node or two others know an
-//!    earlier image.
+//!    Otherwise a credential keeps only the digests that the registry has resolved for it in the last hour.
+//! 4. A public tag that only one other mirror knows fails.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
 //! 6. One node can withhold a tag: one that lies, or one that is cut off and takes a listed tag for moved. A liar can also withhold a
 //!    digest, once no seed has been able to ask the registry. If no member has a route, the runtime pulls a withheld tag directly,
 //!    and the cluster may miss that the tag has moved.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
+//! 8. Docker gets a held tag only with `--held-tags`, and does not come back for one from a registry that hangs. For a registry
+//!    without its own directory, containerd needs a second attempt.
+//! 9. An image that containerd has pulled past a stopped mirror blocks older ones, and is served once the registry has confirmed it.
+//!    The cluster knows nothing of Docker's.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.
 
@@ -25,7 +29,7 @@ use std::time::Duration;
 use crate::event::{
     Access, AgingEvent, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnPull, DrawnRepository,
     DrawnTag, HUB, ImageKind, Login, Member, Opening, Outage, OutageKind, REGISTRIES, RuntimeKind,
-    Topology, Withdrawal,
+    RuntimeSetup, Topology, Withdrawal,
 };
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
@@ -34,6 +38,12 @@ pub(super) const RENEWED_WITHIN: Duration = HOUR.saturating_mul(7);
 /// The day of limit 7 begins with the last renewal.
 pub(super) const LIMITED_COVER: Duration = HOUR.saturating_mul(17);
 const SLOWEST_REGISTRY: Duration = Duration::from_secs(25);
+/// A held tag waits for 15 seconds of failure, or for a hang's 25.
+const HELD_TAG_WITHIN: Duration = Duration::from_secs(27);
+/// Before it challenges the runtime, a mirror may look a digest up anonymously.
+const HANGING_DIGEST_WITHIN: Duration = Duration::from_secs(30);
+/// The mirror's quick retries, without any wait for the failure to last.
+const WITHOUT_WAIT: Duration = Duration::from_secs(10);
 
 /// What one pull may get.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,6 +51,10 @@ pub(super) struct Promise {
     /// The name resolves to no other image, even if the pull then fails.
     pub(super) allowed: Vec<DrawnImage>,
     pub(super) must_succeed: bool,
+    /// The kubelet's first attempt may fail, if the registry has no directory yet.
+    pub(super) may_take_two_attempts: bool,
+    /// For the name, in a pull that must succeed.
+    pub(super) resolves_within: Option<Duration>,
 }
 
 /// How a pull has ended.
@@ -90,6 +104,8 @@ pub(super) struct PulledImage {
     known_to: BTreeSet<Member>,
     /// At least this many members know of it, whichever they are.
     copies: usize,
+    /// Only a runtime's own record shows that the name has had this image.
+    is_unconfirmed: bool,
 }
 
 impl ClusterModel {
@@ -128,13 +144,51 @@ impl ClusterModel {
             }
             other => other,
         };
+        let (direct, is_tag) = (self.direct(pull), matches!(pull.name, DrawnName::Tag(_)));
+        // Limit 8. Docker asks the plain address only after its own try has failed.
+        let may_be_covered = !is_tag
+            || pull.node.has_containerd()
+            || pull.node.setup != RuntimeSetup::FirstEntryOnly && direct.is_none();
+        let comes_back = |it: OutageKind| !is_tag || pull.node.has_containerd() || !it.hangs();
+        let failure = failure.filter(|_| may_be_covered);
         let mut allowed = failure.map_or(Vec::new(), |it| self.covered(pull, it));
-        allowed.extend(self.direct(pull));
-        let is_owed = |failure| self.is_owed(pull, failure);
+        allowed.extend(direct);
+        let is_owed = |failure| comes_back(failure) && self.is_owed(pull, failure);
+        let is_timed = |_: &OutageKind| !self.responds(repository) && self.disturbed.is_empty();
         Promise {
-            must_succeed: self.direct(pull).is_some()
+            must_succeed: direct.is_some()
                 || !allowed.is_empty() && self.failure(repository).is_some_and(is_owed),
             allowed,
+            may_take_two_attempts: is_tag
+                && direct.is_none()
+                && !self.is_calm()
+                && pull.node.needs_sidecar(repository.registry),
+            resolves_within: failure.filter(is_timed).map(|it| match is_tag {
+                true => HELD_TAG_WITHIN,
+                false if it.hangs() => HANGING_DIGEST_WITHIN,
+                false => WITHOUT_WAIT,
+            }),
+        }
+    }
+
+    /// The same after the node has got a held tag of the registry in this outage.
+    pub(super) fn promise_after_held_tag(&self, pull: DrawnPull) -> Promise {
+        let mut promise = self.promise(pull);
+        if self
+            .failure(pull.name.repository())
+            .is_some_and(|it| !it.hangs())
+        {
+            promise.resolves_within = promise.resolves_within.and(Some(WITHOUT_WAIT));
+        }
+        promise
+    }
+
+    /// The same if the registry fails now, and is back within 15 seconds. A direct pull would fail, and its repetition would not.
+    pub(super) fn promise_in_brief_failure(&self, pull: DrawnPull) -> Promise {
+        Promise {
+            allowed: Vec::from_iter(self.direct(pull)),
+            may_take_two_attempts: pull.node.needs_sidecar(pull.name.repository().registry),
+            ..Promise::default()
         }
     }
 
@@ -168,8 +222,11 @@ impl ClusterModel {
     fn covered(&self, pull: DrawnPull, failure: OutageKind) -> Vec<DrawnImage> {
         let is_allowed = |image: &DrawnImage| {
             let granted_at = self.granted.get(&(pull.node, *image));
-            let is_granted =
-                pull.login == Login::Member && granted_at.is_some_and(|at| self.time < *at + HOUR);
+            // Limit 3.
+            let is_granted = pull.login == Login::Member
+                && granted_at.is_some_and(|at| self.time < *at + HOUR)
+                && (pull.name == image.by_digest()
+                    || self.lists(Member::Mirror(pull.node), image.repository()));
             let is_known = |(withdrawal, seen_by): &(Withdrawal, BTreeSet<Member>)| {
                 (withdrawal.deletes() || !is_granted)
                     && seen_by.iter().any(|it| self.tells(*it, pull))
@@ -211,8 +268,7 @@ impl ClusterModel {
 
     /// Whether the pull must succeed in spite of the failure.
     fn is_owed(&self, pull: DrawnPull, failure: OutageKind) -> bool {
-        let Some((last, earlier)) = self.pulled.get(&pull.name).and_then(|it| it.split_last())
-        else {
+        let Some(last) = self.pulled.get(&pull.name).and_then(|it| it.last()) else {
             return false;
         };
         let (image, repository) = (last.image, pull.name.repository());
@@ -231,11 +287,9 @@ impl ClusterModel {
         let is_held = last.known_to.iter().any(holds);
         // Limit 4.
         let is_trusted = |it: &Member| matches!(it, Member::Seed(_)) || it.is(pull.node);
-        let vouches = |pulled: &PulledImage| {
-            let mut telling = pulled.known_to.iter().filter(|it| self.tells(**it, pull));
-            telling.any(is_trusted) || self.reachable_copies(pulled, pull) >= 2
-        };
-        let is_vouched = vouches(last) || !is_public && !earlier.iter().any(vouches);
+        let mut telling = last.known_to.iter().filter(|it| self.tells(**it, pull));
+        let is_vouched =
+            !is_public || telling.any(is_trusted) || self.reachable_copies(last, pull) >= 2;
         // Limit 7.
         let has_expired = self
             .failing_since
@@ -247,6 +301,7 @@ impl ClusterModel {
             };
         is_held
             && (is_vouched || !is_tag)
+            && !last.is_unconfirmed
             && !self.is_contested(pull.name)
             && !self.doubted.contains(&pull.name)
             && !has_expired
@@ -337,6 +392,7 @@ impl ClusterModel {
             | AgingEvent::ReplaceSeed { .. }
             | AgingEvent::LoseManager(_)
             | AgingEvent::Pull(_)
+            | AgingEvent::PullInBriefFailure(..)
             | AgingEvent::RolloutIntoOutage { .. }
             | AgingEvent::StoreOverflows(_)
             | AgingEvent::Forecast(_)
@@ -365,6 +421,9 @@ impl ClusterModel {
 
     pub(super) fn record_pull(&mut self, pull: DrawnPull, outcome: PullOutcome) {
         let node = Member::Mirror(pull.node);
+        if self.disturbed.get(&node) == Some(&Disturbance::Stopped) {
+            return self.record_pull_past_mirror(pull, outcome);
+        }
         if let Some(image) = outcome.resolved.filter(|_| outcome.is_held) {
             self.held.insert((node, image));
         }
@@ -391,6 +450,25 @@ impl ClusterModel {
         }
     }
 
+    /// Limit 9.
+    fn record_pull_past_mirror(&mut self, pull: DrawnPull, outcome: PullOutcome) {
+        let (node, Some(image)) = (Member::Mirror(pull.node), outcome.resolved) else {
+            return;
+        };
+        self.record_image(pull.name, image, pull.node.has_containerd().then_some(node));
+        for name in [pull.name, image.by_digest()] {
+            if let Some(last) = self.pulled.get_mut(&name).and_then(|it| it.last_mut()) {
+                last.is_unconfirmed = true;
+            }
+        }
+        if pull.node.runtime == RuntimeKind::Containerd {
+            self.held.insert((node, image));
+        }
+        if pull.node.has_containerd() && self.lists(node, image.repository()) {
+            self.listed.insert(image);
+        }
+    }
+
     fn record_image(&mut self, name: DrawnName, image: DrawnImage, known_to: Option<Member>) {
         for name in [name, image.by_digest()] {
             let all = self.pulled.entry(name).or_default();
@@ -398,7 +476,9 @@ impl ClusterModel {
                 image,
                 known_to: BTreeSet::new(),
                 copies: 0,
+                is_unconfirmed: false,
             });
+            last.is_unconfirmed &= known_to.is_none();
             last.known_to.extend(known_to);
             all.push(last);
         }
@@ -423,6 +503,7 @@ impl ClusterModel {
             {
                 last.known_to.extend(&self.seeds);
                 last.copies = 2;
+                last.is_unconfirmed = false;
             }
         }
         self.pulled = pulled;
@@ -547,12 +628,15 @@ impl ClusterModel {
     pub(super) fn is_reachable(&self, member: Member) -> bool {
         matches!(
             self.disturbed.get(&member),
-            None | Some(Disturbance::Slow(_) | Disturbance::WithoutRoute)
+            None | Some(Disturbance::Slow(_) | Disturbance::WithoutRoute(_))
         )
     }
 
     pub(super) fn has_route(&self, member: Member) -> bool {
-        self.disturbed.get(&member) != Some(&Disturbance::WithoutRoute)
+        !matches!(
+            self.disturbed.get(&member),
+            Some(Disturbance::WithoutRoute(_) | Disturbance::Stopped)
+        )
     }
 
     fn lists(&self, member: Member, repository: DrawnRepository) -> bool {

@@ -1,7 +1,7 @@
 //! The members of a simulated cluster, each started as `darner` starts it. They have default settings, and share a cluster key
 //! unless an event has given them another [identity](crate::identity).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,10 +27,13 @@ use darner_service::shutdown::ProcessShutdown;
 use tempfile::TempDir;
 
 use crate::event::{
-    Disturbance, DrawnNode, FOREIGN, HUB, Member, Opening, REGISTRIES, RuntimeKind, Topology,
+    Disturbance, DrawnNode, FOREIGN, HUB, Member, Opening, REGISTRIES, RuntimeKind, RuntimeSetup,
+    Topology,
 };
 use crate::identity::{CLUSTER_KEY, EXPIRED_AGE_SECONDS, FixedCertificate};
+use crate::registry::CACHE_PREFIX;
 use crate::runtime::AgingRuntime;
+use crate::sidecar::SimulatedSidecar;
 use crate::simulation::{OutsideServers, Pace, Simulation};
 
 /// Has room for all images of a history, except the fillers.
@@ -45,6 +48,11 @@ const GRACE: Duration = Duration::from_secs(30);
 /// Fields are dropped in this order, so the stores are closed before their files are removed.
 pub(super) struct AgingNodes {
     members: BTreeMap<Member, RunningMember>,
+    /// The addresses of the members that are [stopped](Disturbance::Stopped).
+    stopped: BTreeMap<Member, IpAddr>,
+    /// The members whose `url` names a cache.
+    behind_cache: BTreeSet<Member>,
+    sidecars: BTreeMap<DrawnNode, Arc<SimulatedSidecar>>,
     /// The settings of the members that do not use the cluster key.
     identities: BTreeMap<Member, String>,
     scheduler: Option<ProcessShutdown>,
@@ -74,6 +82,9 @@ impl AgingNodes {
     ) -> Result<Self> {
         let mut nodes = Self {
             members: BTreeMap::new(),
+            stopped: BTreeMap::new(),
+            behind_cache: BTreeSet::new(),
+            sidecars: BTreeMap::new(),
             identities: BTreeMap::new(),
             scheduler: None,
             simulation: Simulation::new(servers)?,
@@ -100,7 +111,19 @@ impl AgingNodes {
 
     pub(super) fn join(&mut self, node: DrawnNode, runtime: AgingRuntime) -> Result<()> {
         self.runtimes.insert(node, runtime);
-        self.start_at_new_address(Member::Mirror(node))
+        self.start_at_new_address(Member::Mirror(node))?;
+        if node.setup == RuntimeSetup::Sidecar {
+            let mirror = self.front_end(Member::Mirror(node));
+            let sidecar = self
+                .simulation
+                .run(async { SimulatedSidecar::start(mirror) });
+            self.sidecars.insert(node, Arc::new(sidecar));
+        }
+        Ok(())
+    }
+
+    pub(super) fn sidecar(&self, node: DrawnNode) -> Option<Arc<SimulatedSidecar>> {
+        self.sidecars.get(&node).cloned()
     }
 
     pub(super) fn start_liar(&mut self, registry: &'static str) -> Result<()> {
@@ -112,12 +135,33 @@ impl AgingNodes {
 
     pub(super) fn leave(&mut self, node: DrawnNode) -> Result<()> {
         self.runtimes.remove(&node);
+        self.sidecars.remove(&node);
         self.stop(Member::Mirror(node)).map(drop)
     }
 
     pub(super) fn restart(&mut self, member: Member) -> Result<()> {
         let address = self.stop(member)?;
         self.start_member(member, address)
+    }
+
+    pub(super) fn keep_stopped(&mut self, member: Member) -> Result<()> {
+        let address = self.stop(member)?;
+        self.stopped.insert(member, address);
+        Ok(())
+    }
+
+    pub(super) fn start_again(&mut self, member: Member) -> Result<()> {
+        let address = self.stopped.remove(&member).context("the member runs")?;
+        self.start_member(member, address)
+    }
+
+    /// Restarts the member with a `url` that names a cache, or the registry itself.
+    pub(super) fn set_cache(&mut self, member: Member, has_cache: bool) -> Result<()> {
+        match has_cache {
+            true => self.behind_cache.insert(member),
+            false => self.behind_cache.remove(&member),
+        };
+        self.restart(member)
     }
 
     pub(super) fn replace_seed(&mut self, seed: Member, keeps_store: bool) -> Result<()> {
@@ -181,7 +225,12 @@ impl AgingNodes {
     }
 
     pub(super) fn front_end(&self, mirror: Member) -> SocketAddr {
-        (self.members[&mirror].address, FRONT_END.port()).into()
+        let running = self.members.get(&mirror).map(|it| it.address);
+        (
+            running.unwrap_or_else(|| self.stopped[&mirror]),
+            FRONT_END.port(),
+        )
+            .into()
     }
 
     pub(super) fn has_evicted(&self, node: DrawnNode) -> bool {
@@ -280,9 +329,11 @@ impl AgingNodes {
         for registry in REGISTRIES {
             let lies = member == Member::Liar && self.lied_about == Some(registry);
             let host = if lies { FOREIGN } else { registry };
+            let has_cache = self.behind_cache.contains(&member);
+            let cache = if has_cache { CACHE_PREFIX } else { "" };
             writeln!(
                 text,
-                "[[upstream]]\nname = '{registry}'\nurl = 'https://{host}'"
+                "[[upstream]]\nname = '{registry}'\nurl = 'https://{cache}{host}'"
             )?;
             writeln!(text, "public_registry = {}", registry == HUB)?;
         }

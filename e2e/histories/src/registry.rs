@@ -1,9 +1,9 @@
 //! Mock registries that demand tokens, as Docker Hub does, and have every kind of outage.
 //!
 //! While they work, they also give clients the responses of an outage, for the [`PROVOKING`] repositories and a malformed token.
-//! They know a mirror by the name of its process, so that it can lose its route while its runtime keeps one.
+//! They know a mirror by the name of its process, so that they can fail for it while they work for its runtime.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::time::Duration;
 
@@ -19,11 +19,13 @@ use rustls::CertificateError;
 use tokio::time::sleep;
 
 use crate::event::{
-    Access, DrawnRepository, FOREIGN, Login, Member, Outage, OutageKind, REGISTRIES,
+    Access, DrawnRepository, FOREIGN, Login, Member, Outage, OutageKind, REGISTRIES, RouteFault,
 };
 use crate::simulation::{OutsideServers, host_name};
 
 const HOSTS: [&str; 3] = [REGISTRIES[0], REGISTRIES[1], FOREIGN];
+/// Comes before a registry's name in the name of its cache.
+pub(super) const CACHE_PREFIX: &str = "cache.";
 const MEMBER_TOKEN: &str = "token-of-a-member";
 const STRANGER_TOKEN: &str = "token-of-a-stranger";
 const ANONYMOUS_TOKEN: &str = "token-without-an-account";
@@ -40,7 +42,7 @@ const LATENCY: Duration = Duration::from_millis(2);
 pub(super) struct Registries {
     contents: [RegistryContent; 3],
     states: Mutex<[FailingState; 3]>,
-    without_route: Mutex<Vec<String>>,
+    route_faults: Mutex<HashMap<String, RouteFault>>,
     /// An outage, and the number of requests that are answered before it.
     coming: Mutex<Option<(Outage, usize)>>,
 }
@@ -94,8 +96,12 @@ impl Registries {
         &self.contents[REGISTRIES.len()]
     }
 
-    pub(super) fn cut_routes(&self, members: &[Member]) {
-        *self.without_route.lock() = members.iter().map(Member::to_string).collect();
+    pub(super) fn cut_route(&self, member: Member, fault: RouteFault) {
+        self.route_faults.lock().insert(member.to_string(), fault);
+    }
+
+    pub(super) fn restore_route(&self, member: Member) {
+        self.route_faults.lock().remove(&member.to_string());
     }
 
     pub(super) fn make_private(&self, repository: DrawnRepository) {
@@ -141,14 +147,26 @@ impl Registries {
         }
     }
 
+    pub(super) async fn fail_for(&self, time: Duration, outage: Outage) {
+        self.set_outage(Some(outage));
+        sleep(time).await;
+        self.set_outage(None);
+    }
+
     pub(super) fn fail_after(&self, requests: usize, outage: Outage) {
         *self.coming.lock() = Some((outage, requests));
     }
 
     fn receive(&self, request: Request<Bytes>) -> io::Result<MockResponse> {
-        if self.without_route.lock().contains(&host_name()) {
-            return Err(io::ErrorKind::HostUnreachable.into());
-        }
+        let for_this_member = match self.route_faults.lock().get(&host_name()) {
+            None => None,
+            Some(RouteFault::Unreachable) => return Err(io::ErrorKind::HostUnreachable.into()),
+            Some(RouteFault::Refused) => Some(OutageKind::RefusesConnections),
+            Some(RouteFault::Forbidden) => Some(OutageKind::RefusesAddresses),
+            Some(RouteFault::Limited) => Some(OutageKind::Limits),
+            Some(RouteFault::FailingCache) => Some(OutageKind::Unavailable),
+            Some(RouteFault::HangingCache) => Some(OutageKind::Hangs),
+        };
         let coming = *self.coming.lock();
         match coming {
             Some((outage, 0)) => self.set_outage(Some(outage)),
@@ -157,10 +175,12 @@ impl Registries {
         }
         let (mut head, body) = request.into_parts();
         let host = head.uri.host().unwrap_or_default();
-        let position = position(host).ok_or(io::ErrorKind::HostUnreachable)?;
+        let registry = host.strip_prefix(CACHE_PREFIX).unwrap_or(host);
+        let position = position(registry).ok_or(io::ErrorKind::HostUnreachable)?;
         let state = &mut self.states.lock()[position];
+        let outage = for_this_member.or(state.outage);
         let invalid = |error| Err(io::Error::other(rustls::Error::InvalidCertificate(error)));
-        match state.outage {
+        match outage {
             Some(OutageKind::RefusesConnections) => {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
@@ -180,8 +200,8 @@ impl Registries {
             body,
             before: state.requests.len(),
         };
-        let mut response = state.respond(&self.contents[position], &request);
-        match state.outage {
+        let mut response = state.respond(&self.contents[position], &request, outage);
+        match outage {
             Some(OutageKind::Slow(delay)) => response.after = delay,
             Some(OutageKind::SlowManifests(delay))
                 if request.is_manifest() && state.admits(&request) =>
@@ -215,13 +235,18 @@ impl OutsideServers for Registries {
 }
 
 impl FailingState {
-    fn respond(&self, content: &RegistryContent, request: &MockRequest) -> MockResponse {
+    fn respond(
+        &self,
+        content: &RegistryContent,
+        request: &MockRequest,
+        outage: Option<OutageKind>,
+    ) -> MockResponse {
         let silence = || MockResponse::new(200, "").with_fault(Some(InjectedFault::Silent));
         let empty_challenge = || MockResponse::refusal(401).with("www-authenticate", "");
         let token = request.header("authorization").strip_prefix("Bearer ");
         let repository = repository_of(request).filter(|_| token.is_some());
         match (
-            self.outage.filter(|it| !it.is_slow()),
+            outage.filter(|it| !it.is_slow()),
             request.path == TOKEN_PATH,
         ) {
             (Some(OutageKind::RefusesAddresses), _) => {

@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use darner_api::outage::OutageVerdict;
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::time::timeout;
 
 use crate::check::{NodeClients, Violation};
-use crate::client::RuntimeClient;
+use crate::client::{CONTAINERD_AGENT, ClientSettings, RuntimeClient};
 use crate::event::{
     Access, AgingEvent, Disturbance, DrawnImage, DrawnName, DrawnNode, DrawnPull, DrawnTag,
     ImageKind, Login, Member, Opening, Outage, OutageKind, Topology, Withdrawal,
@@ -96,7 +96,11 @@ impl HistoryReplay {
             AgingEvent::Disturb(ref members, how) => self.disturb(members, how)?,
             AgingEvent::Recover => {}
             AgingEvent::Lie(tag) => self.lie(tag)?,
-            AgingEvent::Pull(pull) => return self.pull(pull),
+            AgingEvent::Pull(pull) => return self.pull(pull, None),
+            AgingEvent::PullInBriefFailure(pull, outage, lasts) => {
+                self.settle();
+                return self.pull(pull, Some((outage, lasts)));
+            }
             AgingEvent::StoreOverflows(node) => {
                 ensure!(
                     self.nodes.has_evicted(node),
@@ -134,7 +138,13 @@ impl HistoryReplay {
                 Disturbance::Expired => {
                     self.change_members(|it| it.fix_certificate(member, true))?
                 }
-                Disturbance::WithoutRoute => self.registries.cut_routes(members),
+                Disturbance::WithoutRoute(fault) => {
+                    self.registries.cut_route(member, fault);
+                    if fault.is_of_cache() {
+                        self.change_members(|it| it.set_cache(member, true))?;
+                    }
+                }
+                Disturbance::Stopped => self.change_members(|it| it.keep_stopped(member))?,
                 _ => self.nodes.disturb(member, Some(how)),
             }
         }
@@ -143,10 +153,15 @@ impl HistoryReplay {
 
     fn recover(&mut self) -> Result<()> {
         let mut rejoined_within = NOTICED_WITHIN;
-        self.registries.cut_routes(&[]);
         for (&member, &how) in &self.model.disturbed {
-            if how == Disturbance::Expired {
-                self.nodes.renew_certificate(member)?;
+            self.registries.restore_route(member);
+            match how {
+                Disturbance::Expired => self.nodes.renew_certificate(member)?,
+                Disturbance::Stopped => self.nodes.start_again(member)?,
+                Disturbance::WithoutRoute(fault) if fault.is_of_cache() => {
+                    self.nodes.set_cache(member, false)?;
+                }
+                _ => {}
             }
             self.nodes.disturb(member, None);
             // Gossip tries every ten seconds to reach a member that it has given up.
@@ -233,11 +248,13 @@ impl HistoryReplay {
             ImageMaker::new(self.registries.foreign_content(), &name).push(&tag.name(), &layers);
         self.change_members(|it| it.start_liar(repository.registry))?;
         self.settle();
-        let (mirror, name) = (
-            self.nodes.front_end(Member::Liar),
-            (repository.registry, name),
-        );
-        let mut client = RuntimeClient::new(mirror, &self.registries, name, Login::Anonymous);
+        let settings = ClientSettings {
+            mirror: self.nodes.front_end(Member::Liar),
+            agent: CONTAINERD_AGENT,
+            lists_plain_address: true,
+        };
+        let name = (repository.registry, name);
+        let mut client = RuntimeClient::new(settings, &self.registries, name, Login::Anonymous);
         let pull = async {
             client.resolve(&tag.name()).await?;
             let mut runtime = AgingRuntime::default();
@@ -264,7 +281,11 @@ impl HistoryReplay {
         Ok(())
     }
 
-    fn pull(&mut self, pull: DrawnPull) -> Result<Vec<Violation>> {
+    fn pull(
+        &mut self,
+        pull: DrawnPull,
+        brief_failure: Option<(Outage, Duration)>,
+    ) -> Result<Vec<Violation>> {
         self.pass_until(self.settled_at);
         let (model, node) = (&self.model, pull.node);
         let clients = NodeClients::new(&self.nodes, node, model, &self.registries, &self.images);
@@ -273,12 +294,21 @@ impl HistoryReplay {
             Some(image) if image.kind == ImageKind::Filler => &mut passing,
             _ => self.nodes.runtimes.get_mut(&node).context("no such node")?,
         };
-        let promise = model.promise(pull);
-        let (outcome, violation) = self
-            .nodes
-            .simulation
-            .run(clients.pull(runtime, pull, &promise));
+        let promise = match brief_failure {
+            Some(_) => model.promise_in_brief_failure(pull),
+            None => model.promise(pull),
+        };
+        let failure = async {
+            if let Some((outage, lasts)) = brief_failure {
+                self.registries.fail_for(lasts, outage).await;
+            }
+        };
+        let both = join(failure, clients.pull(runtime, pull, &promise));
+        let ((), (outcome, violation)) = self.nodes.simulation.run(both);
         self.model.record_pull(pull, outcome);
+        if brief_failure.is_some() {
+            self.settled_at = self.now() + NOTICED_WITHIN;
+        }
         let is_disturbed = !self.model.disturbed.is_empty();
         self.announced_at = self.now()
             + if is_disturbed {
@@ -303,7 +333,7 @@ impl HistoryReplay {
             let pull = DrawnPull::of_workload(*node, DrawnName::Tag(tag));
             let promise = Promise {
                 allowed: [model.last_pulled(pull), vec![model.pushed[&tag]]].concat(),
-                must_succeed: false,
+                ..Promise::default()
             };
             (pull, clients.pull(runtime, pull, &promise).await)
         });
