@@ -197,7 +197,7 @@ pub(super) async fn send_to_mirror(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let exchange = async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
+        anyhow::Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
     };
     // The connection ends when its sender is dropped.
     tokio::join!(exchange, connection).0

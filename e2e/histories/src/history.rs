@@ -308,7 +308,7 @@ impl AgingDrawing {
             }
             _ if self.topology == Topology::WithoutServers => false,
             _ => {
-                self.on_new_node(AgingEvent::Forecast);
+                self.check_forecast();
                 false
             }
         };
@@ -338,17 +338,30 @@ impl AgingDrawing {
         }
     }
 
+    /// The new node is set up like the one that gets least.
+    fn check_forecast(&mut self) {
+        let setups = self.model.nodes.iter().map(|it| it.setup);
+        let setup = setups.fold(RuntimeSetup::Named, Ord::max);
+        let runtime = match setup {
+            RuntimeSetup::FirstEntryOnly => RuntimeKind::Docker,
+            RuntimeSetup::Named | RuntimeSetup::Sidecar => RuntimeKind::Containerd,
+        };
+        let new = self.join_as(runtime, setup, Vec::new());
+        self.add(AgingEvent::Forecast(new));
+        self.add(AgingEvent::Leave(new));
+    }
+
     fn check_new_node(&mut self) {
         if self.random.percent(70) {
             self.disturb();
         }
-        let runtime = match self.random.percent(75) {
-            true => RuntimeKind::Containerd,
-            false => RuntimeKind::Docker,
+        let runtime = if self.random.percent(75) {
+            RuntimeKind::Containerd
+        } else {
+            RuntimeKind::Docker
         };
         let new = self.join_with_any_setup(runtime, Vec::new());
-        self.add(AgingEvent::Check(new));
-        self.add(AgingEvent::Leave(new));
+        self.check_and_leave(new);
         if !self.model.disturbed.is_empty() {
             self.add(AgingEvent::Recover);
         }
@@ -363,10 +376,14 @@ impl AgingDrawing {
         })
     }
 
-    fn on_new_node(&mut self, event: fn(DrawnNode) -> AgingEvent) {
-        let new = self.join(RuntimeKind::Containerd);
-        self.add(event(new));
+    fn check_and_leave(&mut self, new: DrawnNode) {
+        self.add(AgingEvent::Check(new));
         self.add(AgingEvent::Leave(new));
+    }
+
+    fn check_new_containerd(&mut self) {
+        let new = self.join(RuntimeKind::Containerd);
+        self.check_and_leave(new);
     }
 
     /// Returns whether there is a tag to roll out.
@@ -457,9 +474,12 @@ impl AgingDrawing {
                 self.push(tag, None);
             }
             // A request that hangs is never answered, which is no brief failure.
-            let outage = self.outage().map(|it| match it.hangs() {
-                true => OutageKind::Unavailable,
-                false => it,
+            let outage = self.outage().map(|it| {
+                if it.hangs() {
+                    OutageKind::Unavailable
+                } else {
+                    it
+                }
             });
             let lasts = Duration::from_millis(self.random.pick(&BRIEF_FAILURES_MS));
             self.add(AgingEvent::PullInBriefFailure(pull, outage, lasts));

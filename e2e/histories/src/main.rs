@@ -35,6 +35,7 @@ use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use darner_e2e::machine::number_setting;
@@ -92,15 +93,39 @@ fn run_seeds(draw: fn(u64) -> History, default_count: u64) -> Result<()> {
     Ok(())
 }
 
-/// With the first seed, a gateway responds with 404 to a name that the registry has refused before. With the second, a node that
-/// holds a listed image is slow to probe the registry. With the third, a runtime pulls a moved tag directly, and a client
-/// later requests the previous image by digest.
 #[test]
-#[ignore = "./test all: takes minutes"]
-fn histories_that_have_found_faults_keep_the_promise() -> Result<()> {
-    [356_440_247, 356_440_254, 356_440_311]
-        .into_iter()
-        .try_for_each(|seed| report::run(&history::draw(seed)))
+fn a_brief_failure_brings_no_old_image() -> Result<()> {
+    report::run(&fixed::brief_failure_after_push())
+}
+
+#[test]
+fn a_release_counts_although_its_mirror_was_stopped() -> Result<()> {
+    report::run(&fixed::release_past_stopped_mirror(event::Access::Public))?;
+    report::run(&fixed::release_past_stopped_mirror(event::Access::Listed))
+}
+
+#[test]
+fn a_gateways_404_does_not_show_which_names_were_refused_before() -> Result<()> {
+    report::run(&fixed::refused_before_gateway_fails())
+}
+
+#[test]
+fn a_node_waits_for_a_holder_whose_probe_ends_late() -> Result<()> {
+    for (outage, stall_ms) in [
+        (event::OutageKind::StorageHangs, 1100),
+        (event::OutageKind::TokenServiceHangs, 1700),
+    ] {
+        report::run(&fixed::beside_slow_holder(
+            outage,
+            Duration::from_millis(stall_ms),
+        ))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_previous_image_of_a_disputed_tag_is_renewed() -> Result<()> {
+    report::run(&fixed::previous_image_after_direct_pull())
 }
 
 #[test]

@@ -163,10 +163,10 @@ impl ClusterModel {
                 && direct.is_none()
                 && !self.is_calm()
                 && pull.node.needs_sidecar(repository.registry),
-            resolves_within: failure.filter(is_timed).map(|it| match is_tag {
-                true => HELD_TAG_WITHIN,
-                false if it.hangs() => HANGING_DIGEST_WITHIN,
-                false => WITHOUT_WAIT,
+            resolves_within: failure.filter(is_timed).map(|it| match pull.name {
+                DrawnName::Tag(_) => HELD_TAG_WITHIN,
+                DrawnName::Digest(_) if it.hangs() => HANGING_DIGEST_WITHIN,
+                DrawnName::Digest(_) => WITHOUT_WAIT,
             }),
         }
     }

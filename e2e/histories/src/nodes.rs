@@ -157,10 +157,11 @@ impl AgingNodes {
 
     /// Restarts the member with a `url` that names a cache, or the registry itself.
     pub(super) fn set_cache(&mut self, member: Member, has_cache: bool) -> Result<()> {
-        match has_cache {
-            true => self.behind_cache.insert(member),
-            false => self.behind_cache.remove(&member),
-        };
+        if has_cache {
+            self.behind_cache.insert(member);
+        } else {
+            self.behind_cache.remove(&member);
+        }
         self.restart(member)
     }
 

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::data::image::{TestBlob, TestImage};
 use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
-use darner_service::clock::system_time;
+use darner_service::clock::{now_ms, system_time};
 use tokio::time::sleep;
 
 use crate::check::WrongContent;
@@ -32,7 +32,8 @@ pub(super) struct AgingRuntime {
     past_mirror: HashSet<Digest>,
     /// Each file of the folder, with each repository that lists it.
     labels: BTreeSet<(Digest, String)>,
-    names: BTreeMap<String, Digest>,
+    /// With the time of the last pull, which updates the record even if its image stays the same.
+    names: BTreeMap<String, (Digest, u64)>,
 }
 
 impl AgingRuntime {
@@ -108,7 +109,8 @@ impl AgingRuntime {
         let labels = self.labels.iter();
         let labels = labels.map(|(digest, repository)| format!("{digest} {repository}\n"));
         let names = self.names.iter();
-        let names = names.map(|(name, digest)| format!("image {digest} {name}\n"));
+        let names =
+            names.map(|(name, (digest, pulled_ms))| format!("image {digest} {name} {pulled_ms}\n"));
         let list: String = labels.chain(names).collect();
         Ok(fs::write(data_dir.join("runtime-images"), list)?)
     }
@@ -150,7 +152,7 @@ impl AgingRuntime {
         let by_tag =
             matches!(name, DrawnName::Tag(_)).then(|| image.reference(repository.registry));
         for name in by_tag.into_iter().chain([by_digest]) {
-            self.names.insert(name, image.digest);
+            self.names.insert(name, (image.digest, now_ms()));
         }
         Ok(())
     }

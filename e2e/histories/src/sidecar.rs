@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use http::Request;
 use parking_lot::Mutex;
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::client::send_to_mirror;
@@ -23,25 +23,22 @@ type Directories = Arc<Mutex<HashMap<String, Instant>>>;
 /// It runs until it is dropped.
 pub(super) struct SimulatedSidecar {
     directories: Directories,
-    task: AbortHandle,
+    _task: JoinSet<()>,
 }
 
 impl SimulatedSidecar {
     /// Must be called in a future that the simulation runs.
     pub(super) fn start(mirror: SocketAddr) -> Self {
-        let directories = Directories::default();
-        let task = tokio::spawn(follow(mirror, directories.clone())).abort_handle();
-        Self { directories, task }
+        let (directories, mut task) = (Directories::default(), JoinSet::new());
+        task.spawn(follow(mirror, directories.clone()));
+        Self {
+            directories,
+            _task: task,
+        }
     }
 
     pub(super) fn has_directory(&self, registry: &str) -> bool {
         self.directories.lock().contains_key(registry)
-    }
-}
-
-impl Drop for SimulatedSidecar {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

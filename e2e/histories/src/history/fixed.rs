@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use darner_proto::scheduler::MAX_FOUND;
 
-use super::{ANSWERS_REUSED_FOR, AgingDrawing, History, MINUTE};
+use super::{ANSWERS_REUSED_FOR, AgingDrawing, BRIEF_FAILURES_MS, History, LONG_STEP};
 use crate::event::{
-    Access, AgingEvent, COMPANY, Disturbance, HUB, Member, Opening, OutageKind, REGISTRIES,
-    RouteFault, RuntimeKind, Topology, Withdrawal,
+    Access, AgingEvent, COMPANY, Disturbance, DrawnPull, HUB, Login, Member, Opening, OutageKind,
+    REGISTRIES, RouteFault, RuntimeKind, RuntimeSetup, Topology, Withdrawal,
 };
 use crate::model::{HOUR, RENEWED_WITHIN};
 
@@ -27,7 +27,7 @@ pub(crate) fn crowded(access: Access) -> History {
     drawing.pass(RENEWED_WITHIN);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
     // A scheduler names other holders to each node.
-    (0..CROWD / 4).for_each(|_| drawing.on_new_node(AgingEvent::Check));
+    (0..CROWD / 4).for_each(|_| drawing.check_new_containerd());
     drawing.into_history()
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn without_challenge(topology: Topology) -> History {
     let holder = drawing.join(RuntimeKind::Containerd);
     drawing.pull(holder, image.by_tag());
     drawing.add(AgingEvent::OutageBegins([OutageKind::RepositoriesHang; 2]));
-    drawing.on_new_node(AgingEvent::Check);
+    drawing.check_new_containerd();
     drawing.into_history()
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn refused_without_holder() -> History {
     drawing.add(AgingEvent::Check(first));
     drawing.add(AgingEvent::Check(second));
     drawing.add(AgingEvent::Recover);
-    drawing.on_new_node(AgingEvent::Check);
+    drawing.check_new_containerd();
     drawing.into_history()
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn beside_paused_seed() -> History {
     drawing.pull(holder, new.by_tag());
     drawing.add(AgingEvent::Recover);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
-    drawing.on_new_node(AgingEvent::Check);
+    drawing.check_new_containerd();
     drawing.into_history()
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn after_short_partition() -> History {
     drawing.pull(holder, image.by_tag());
     drawing.add(AgingEvent::Recover);
     drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
-    drawing.on_new_node(AgingEvent::Check);
+    drawing.check_new_containerd();
     drawing.into_history()
 }
 
@@ -185,5 +185,101 @@ pub(crate) fn new_image_after_lost_route() -> History {
         Disturbance::WithoutRoute(RouteFault::Unreachable),
     ));
     drawing.pull(node, next.by_tag());
+    drawing.into_history()
+}
+
+/// The registry has refused an anonymous client a held private image, and a gateway then responds with 404 to everything.
+pub(crate) fn refused_before_gateway_fails() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let holder = drawing.join(RuntimeKind::Containerd);
+    let image = drawing.push_as(Access::Unlisted, Some(COMPANY), None);
+    drawing.pull(holder, image.by_tag());
+    drawing.pull_as(holder, image.by_digest(), Login::Anonymous);
+    drawing.pass(HOUR);
+    drawing.add(AgingEvent::OutageBegins([OutageKind::NoRoute; 2]));
+    drawing.add(AgingEvent::Check(holder));
+    drawing.into_history()
+}
+
+/// The only holder of a listed image lacks CPU time, so its probe of a hanging registry ends after a new node's.
+pub(crate) fn beside_slow_holder(outage: OutageKind, stall: Duration) -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::TwoSeeds, Opening::Everywhere);
+    let holder = drawing.join(RuntimeKind::Containerd);
+    for access in [Access::Public, Access::Listed] {
+        let image = drawing.push_as(access, Some(COMPANY), None);
+        drawing.pull(holder, image.by_tag());
+    }
+    drawing.add(AgingEvent::OutageBegins([outage; 2]));
+    let slow = Disturbance::Slow(stall);
+    drawing.add(AgingEvent::Disturb(vec![Member::Mirror(holder)], slow));
+    drawing.check_new_containerd();
+    drawing.into_history()
+}
+
+/// A runtime pulls a moved tag past mirrors without a route. Days later, a client requests the previous image by digest, in an outage
+/// that is covered for a day.
+pub(crate) fn previous_image_after_direct_pull() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let nodes = [(); 3].map(|()| drawing.join(RuntimeKind::Containerd));
+    let images = nodes.map(|node| {
+        let image = drawing.push_to_new_repository(Some(COMPANY), None);
+        drawing.pull(node, image.by_tag());
+        image
+    });
+    let unreachable = Disturbance::WithoutRoute(RouteFault::Unreachable);
+    drawing.add(AgingEvent::Disturb(
+        nodes.map(Member::Mirror).into(),
+        unreachable,
+    ));
+    for image in images {
+        drawing.push(image.tag, None);
+        drawing.pull(nodes[0], image.by_tag());
+    }
+    drawing.add(AgingEvent::Recover);
+    for time in [HOUR, LONG_STEP, LONG_STEP] {
+        drawing.pass(time);
+    }
+    drawing.add(AgingEvent::OutageBegins(
+        [OutageKind::UntrustedCertificate; 2],
+    ));
+    drawing.check_new_containerd();
+    drawing.into_history()
+}
+
+/// The registry fails for a moment right after a push.
+pub(crate) fn brief_failure_after_push() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
+    let node = drawing.join(RuntimeKind::Containerd);
+    let old = drawing.push_to_new_repository(Some(COMPANY), None);
+    drawing.pull(node, old.by_tag());
+    for lasts in BRIEF_FAILURES_MS.map(Duration::from_millis) {
+        let pull = DrawnPull::of_workload(node, drawing.push(old.tag, None).by_tag());
+        drawing.add(AgingEvent::PullInBriefFailure(
+            pull,
+            [OutageKind::Unavailable; 2],
+            lasts,
+        ));
+    }
+    drawing.into_history()
+}
+
+/// A node pulls a release while its mirror is stopped, and an outage follows.
+pub(crate) fn release_past_stopped_mirror(access: Access) -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Everywhere);
+    let [first, upgraded] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd));
+    let old = drawing.push_as(access, Some(COMPANY), None);
+    drawing.pull(first, old.by_tag());
+    let new = drawing.push(old.tag, None);
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(upgraded)],
+        Disturbance::Stopped,
+    ));
+    drawing.pull(upgraded, new.by_tag());
+    drawing.add(AgingEvent::Recover);
+    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    let new = drawing.join_as(RuntimeKind::Containerd, RuntimeSetup::Sidecar, Vec::new());
+    for node in [new, upgraded] {
+        drawing.add(AgingEvent::Check(node));
+    }
     drawing.into_history()
 }
