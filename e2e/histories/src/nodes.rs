@@ -13,9 +13,10 @@ use anyhow::{Context as _, Result};
 use darner_e2e::data::image::TestImage;
 use darner_manager::images::outage::ForecastNode;
 use darner_manager::membership::MemberKey;
-use darner_mirror::server::{MirrorProcess, MirrorServer};
+use darner_mirror::server::{MirrorProcess, MirrorServer, RuntimeSettings};
 use darner_proto::id::Role;
 use darner_proto::outage::report::OutageReport;
+use darner_proto::outage::runtimes::{RuntimeCover, RuntimeCovers};
 use darner_scheduler::server::BoundScheduler;
 use darner_service::clock::now_seconds;
 use darner_service::config::{self, ProcessCommand, Sources};
@@ -289,7 +290,7 @@ impl AgingNodes {
             self.runtimes[&node].list_images(&self.path(member))?;
         }
         let (name, text) = (member.to_string(), self.member_settings(member, address)?);
-        let start = start_mirror(self.settings(ProcessCommand::Mirror, &name, &text)?);
+        let start = start_mirror(member, self.settings(ProcessCommand::Mirror, &name, &text)?);
         let running = self.simulation.start(&name, address, start)?;
         self.members.insert(member, running.context(name)?);
         Ok(())
@@ -361,6 +362,15 @@ impl AgingNodes {
     }
 }
 
+impl RuntimeSettings for RuntimeSetup {
+    fn covers(&self) -> RuntimeCovers {
+        RuntimeCovers::for_all(match self {
+            Self::Named | Self::Sidecar => RuntimeCover::HeldTags,
+            Self::FirstEntryOnly => RuntimeCover::NeedsFlag,
+        })
+    }
+}
+
 fn role(member: Member) -> Role {
     match member {
         Member::Mirror(_) | Member::Liar => Role::Mirror,
@@ -377,7 +387,7 @@ async fn start_scheduler(settings: Settings) -> Result<ProcessShutdown> {
     Ok(shutdown)
 }
 
-async fn start_mirror(settings: Settings) -> Result<RunningMember> {
+async fn start_mirror(member: Member, settings: Settings) -> Result<RunningMember> {
     let (metrics, health, shutdown): (_, ProcessHealth, _) = Default::default();
     let (counted, role) = (IdentityMetrics::registered(&metrics), settings.mirror.role);
     let source = CertificateSource::new(&settings, role, None)?;
@@ -389,7 +399,10 @@ async fn start_mirror(settings: Settings) -> Result<RunningMember> {
     }
     let process = MirrorProcess::default();
     let mirror = MirrorServer::bind(process, &settings, &metrics, &health, identity, &shutdown);
-    let mirror = mirror.await?;
+    let mut mirror = mirror.await?;
+    if let Member::Mirror(node) = member {
+        mirror.report_runtimes(Arc::new(node.setup));
+    }
     let outage_report = mirror.outage_reporter();
     mirror.serve();
     Ok(RunningMember {
