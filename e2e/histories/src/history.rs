@@ -34,7 +34,7 @@ const ANSWERS_REUSED_FOR: Duration = MINUTE.saturating_mul(10);
 const STALLS_MS: [u64; 6] = [400, 1100, 1400, 1600, 1700, 1800];
 /// All end before a held tag is due.
 const BRIEF_FAILURES_MS: [u64; 4] = [1500, 6500, 9500, 13_500];
-const ROUTE_FAULTS: [RouteFault; 6] = [
+pub(super) const ROUTE_FAULTS: [RouteFault; 6] = [
     RouteFault::Unreachable,
     RouteFault::Refused,
     RouteFault::Forbidden,

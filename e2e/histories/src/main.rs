@@ -105,6 +105,12 @@ fn a_release_counts_although_its_mirror_was_stopped() -> Result<()> {
 }
 
 #[test]
+fn a_deletion_stands_while_another_mirror_reaches_the_registry() -> Result<()> {
+    let mut faults = history::ROUTE_FAULTS.into_iter();
+    faults.try_for_each(|it| report::run(&fixed::deleted_while_failing_for_holder(it)))
+}
+
+#[test]
 fn a_gateways_404_does_not_show_which_names_were_refused_before() -> Result<()> {
     report::run(&fixed::refused_before_gateway_fails())
 }

@@ -283,3 +283,16 @@ pub(crate) fn release_past_stopped_mirror(access: Access) -> History {
     }
     drawing.into_history()
 }
+
+/// The registry fails for the holder of a tag alone, and tells its runtime that the tag is deleted. No seed would know of that.
+pub(crate) fn deleted_while_failing_for_holder(fault: RouteFault) -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let [holder, _] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd));
+    let image = drawing.push_to_new_repository(Some(COMPANY), None);
+    drawing.pull(holder, image.by_tag());
+    let how = Disturbance::WithoutRoute(fault);
+    drawing.add(AgingEvent::Disturb(vec![Member::Mirror(holder)], how));
+    drawing.add(AgingEvent::Withdraw(Withdrawal::DeleteTag(image.tag)));
+    drawing.pull(holder, image.by_tag());
+    drawing.into_history()
+}
