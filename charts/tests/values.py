@@ -385,6 +385,18 @@ def fast_unpacking_costs_no_node_its_mirror() -> None:
     assert probe["periodSeconds"] * probe["failureThreshold"] + probe["timeoutSeconds"] + grace <= 30
 
 
+def only_fast_unpacking_writes_to_containerds_content() -> None:
+    for root, count in {"auto": 4, "/data/containerd": 1}.items():
+        pod = pod_of(render(f"--set=fastUnpack.enabled=true,mirror.containerd.root={root}")[MIRROR])
+        paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"] if it["name"].endswith("-content")}
+        assert len(paths) == count, paths
+        for container in pod["initContainers"] + pod["containers"]:
+            mounts = [it for it in container["volumeMounts"] if it["name"] in paths and not it.get("readOnly")]
+            # containerd names the directory by its path on the node.
+            expected = paths if container["name"] == "fast-unpack" else {}
+            assert {it["name"]: it["mountPath"] for it in mounts} == expected, container["name"]
+
+
 def a_strategy_keeps_its_zero() -> None:
     scheduler = render("--set=scheduler.updateStrategy.rollingUpdate.maxSurge=0")["Deployment/darner-scheduler"]
     assert scheduler["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 0, "maxUnavailable": "25%"}
@@ -467,6 +479,7 @@ the_sidecar_gets_the_upstreams_that_are_registries()
 mirrors_read_the_nodes_name_servers()
 mirrors_mount_the_nodes_ca_bundle_through_a_link()
 fast_unpacking_costs_no_node_its_mirror()
+only_fast_unpacking_writes_to_containerds_content()
 a_strategy_keeps_its_zero()
 containerd_is_found_and_explicit_values_keep_their_meaning()
 each_term_of_an_affinity_leaves_out_virtual_nodes()

@@ -99,8 +99,6 @@ def main(cluster: Cluster) -> None:
     holders = [pod(node.name, [PUBLIC_IMAGE, PRIVATE_IMAGE], nodeName=node.name) for node in cluster.nodes]
     apply(*holders)
     wait_until_ready(*(node.name for node in cluster.nodes))
-    # The holders' later copies would compete with the first round.
-    time.sleep(15)
     os.sync()
     results = {variant: [] for variant in VARIANTS}
     for number in range(ROUNDS):

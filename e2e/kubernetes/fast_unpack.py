@@ -119,6 +119,9 @@ def fast_unpack(cluster: Cluster) -> None:
         for node in cluster.nodes:
             start_pod(f"fast-{kind}-{node.name}", node, image)
             assert (record(node, image)["layers"], record(node, image)["reason"]) == (1, ""), record(node, image)
+            ctr(node, "images", "export", "/dev/null", image)
+    logs = kubectl("logs", "--selector=app.kubernetes.io/component=mirror", "--container=fast-unpack", "--tail=-1")
+    assert "unpacked 1 of" in logs and "through gRPC" not in logs, logs
     old, new = cluster.nodes[:2]
     root = container_root(new, "fast-unpack")
     assert "eth0" not in new.run("cat", root.replace("/root", "/net/dev"))

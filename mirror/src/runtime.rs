@@ -16,7 +16,6 @@
 pub(crate) mod folder;
 pub(crate) mod images;
 mod inventory;
-mod lent;
 mod origins;
 mod retention;
 #[cfg(test)]
@@ -70,8 +69,6 @@ pub(crate) struct RuntimeContent {
     private: Option<PrivateLinks>,
     upstreams: Upstreams,
     files: HashMap<Digest, RuntimeFile>,
-    /// The layers that the stores were given from fast unpacking's files: see [`lent`].
-    borrowed: HashSet<Digest>,
     inventory: RuntimeInventory,
     origins: RuntimeBlobOrigins,
     retention: LayerRetention,
@@ -127,7 +124,6 @@ impl RuntimeContent {
             private,
             upstreams,
             files: HashMap::new(),
-            borrowed: HashSet::new(),
             inventory: RuntimeInventory::default(),
             origins,
             retention: LayerRetention::default(),
@@ -222,9 +218,6 @@ impl RuntimeContent {
                 .map(|it| Box::pin(it.runtime_evidence().any_expected()));
             select_all(passing).await;
             tokio::time::sleep(ARRIVAL_INTERVAL).await;
-            if !self.new_loans().is_empty() {
-                return;
-            }
             let expected = self
                 .stores()
                 .flat_map(|it| it.runtime_evidence().expected());
@@ -269,7 +262,8 @@ impl RuntimeContent {
 
         let (mut new, mut duplicates, mut open) = (Vec::new(), Vec::new(), 0);
         for (digest, file) in &self.files {
-            let is_settled = now.duration_since(file.first_seen) >= SETTLED_AFTER;
+            let is_settled = now.duration_since(file.first_seen) >= SETTLED_AFTER
+                && !self.public.runtime_evidence().will_discard(digest);
             match (self.holder(digest), file.state) {
                 (_, RuntimeFileState::Corrupt) => {}
                 (_, RuntimeFileState::Unused) if is_public(digest) && self.is_hidden(digest) => {
@@ -289,9 +283,8 @@ impl RuntimeContent {
         let deadline = Instant::now() + HASHING_TIME;
         let duplicates = duplicates.iter().take_while(|_| Instant::now() < deadline);
         let room = self.max_open.saturating_sub(open);
-        let (mut outcome, loans) = (Ok(()), self.new_loans());
-        self.borrowed.extend(&loans);
-        for digest in new.iter().chain(&loans).chain(duplicates).take(room) {
+        let mut outcome = Ok(());
+        for digest in new.iter().chain(duplicates).take(room) {
             outcome = outcome.and(self.take(digest, is_public(digest)));
         }
         outcome.and(
@@ -326,13 +319,9 @@ impl RuntimeContent {
             .stores()
             .flat_map(|store| store.runtime_evidence().expire(is_overdue))
             .collect();
-        if overdue
-            .iter()
-            .any(|digest| !listed.contains_key(digest) && !self.is_lent(digest))
-        {
+        if overdue.iter().any(|digest| !listed.contains_key(digest)) {
             self.retention.dropped(now);
         }
-        self.end_loans(now);
         let keeps_layers = self.retention.keeps_layers(self.files.values(), now);
         self.public
             .runtime_evidence()
@@ -363,6 +352,13 @@ impl RuntimeContent {
             .origins
             .registries_among(&self.not_public.lock(), digest);
         senders.extend(private.store().runtime_evidence().expected_from(digest));
+        // The labels are those from the pod's start, so only the store's record names the registry of a later pull. A blob with
+        // labels waits for the answers about them, since a store takes it only once, and then forgets all other registries.
+        if !senders.is_empty() || !self.origins.has_labels(digest) {
+            senders.extend_from_slice(private.store().senders(digest).registries());
+        }
+        senders.sort();
+        senders.dedup();
         senders
     }
 

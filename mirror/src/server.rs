@@ -119,14 +119,6 @@ struct NodeServices {
 }
 
 impl NodeServices {
-    fn stores(&self) -> Vec<ContentStore> {
-        let public = &self.downloads.parts().store;
-        std::iter::once(public)
-            .chain(self.private_store())
-            .cloned()
-            .collect()
-    }
-
     fn private_store(&self) -> Option<&ContentStore> {
         self.private.as_ref().map(PrivateContent::store)
     }

@@ -4,20 +4,13 @@
 //! after its length in four bytes. Either end closes the connection at a message that it does not know, and containerd then
 //! unpacks the image itself. Unknown fields are ignored.
 
-use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::AsFd as _;
+use std::io;
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -50,14 +43,13 @@ pub enum UnpackRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnpackEvent {
+    /// containerd will remove these layers of the image when its pull ends, and keep the others. Precedes every `Fetch`.
+    Discards { layers: Vec<Digest> },
     /// The mirror may begin before `offset`.
     Fetch {
         id: u64,
         digest: Digest,
         offset: u64,
-        /// Set if the process writes the layer into a file of its own, which then grows to this size. It passes that file on the
-        /// layer's connection, with [`send_file`]. The mirror may read the file until the process closes the connection.
-        lent_size: Option<u64>,
     },
     Progress {
         layers: u64,
@@ -152,49 +144,6 @@ pub async fn receive<T: DeserializeOwned>(connection: &mut UnixStream) -> io::Re
         Ok(serde_json::from_slice(&json)?)
     };
     timeout(SILENCE_TIMEOUT, read).await?
-}
-
-/// Passes an open file to the other end.
-///
-/// # Errors
-/// The other end is gone or stuck.
-pub async fn send_file(connection: &UnixStream, file: &File) -> io::Result<()> {
-    let sending = connection.async_io(Interest::WRITABLE, || {
-        let files = [file.as_fd()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&files));
-        sendmsg(
-            connection,
-            &[IoSlice::new(&[0])],
-            &mut control,
-            SendFlags::NOSIGNAL,
-        )?;
-        Ok(())
-    });
-    timeout(SILENCE_TIMEOUT, sending).await?
-}
-
-/// `None` if the other end has closed the connection, or a security module has withheld the file.
-///
-/// # Errors
-/// The other end is stuck.
-pub async fn receive_file(connection: &UnixStream) -> io::Result<Option<File>> {
-    let receiving = connection.async_io(Interest::READABLE, || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(
-            connection,
-            &mut [IoSliceMut::new(&mut [0])],
-            &mut control,
-            RecvFlags::CMSG_CLOEXEC,
-        )?;
-        Ok(control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut files) => files.next().map(File::from),
-            _ => None,
-        }))
-    });
-    timeout(SILENCE_TIMEOUT, receiving).await?
 }
 
 #[cfg(test)]

@@ -62,4 +62,8 @@ volumeMounts:
   {{- /* Without propagation, this container would keep the mounts of ended containers, which lie beside the socket. */}}
   - { name: {{ $volume }}, mountPath: {{ quote $path }}{{ if hasSuffix "-socket" $volume }}, readOnly: true, mountPropagation: HostToContainer{{ end }} }
   {{- end }}
+  # The pod's other containers only read the content store.
+  {{- range $short, $path := include "darner.containerdRoots" . | fromYaml }}
+  - { name: {{ $short }}-content, mountPath: {{ printf "%s/io.containerd.content.v1.content" $path | quote }} }
+  {{- end }}
 {{- end }}

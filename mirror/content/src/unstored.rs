@@ -21,7 +21,7 @@ use darner_mirror_download::{ClientKind, DownloadError, DownloadFailure};
 use darner_mirror_exchange::SMALL_CONTENT;
 use darner_mirror_exchange::download::{SourceFailure, has_enough_holders};
 use darner_mirror_resolve::served_from::ServedFrom;
-use darner_mirror_store::PassedBlob;
+use darner_mirror_store::{PassedBlob, Senders};
 use darner_proto::hash_states::DigestChain;
 use darner_proto::id::Role;
 use darner_proto::piece_map::PieceMap;
@@ -71,7 +71,7 @@ impl ContentService {
 
     fn may_need_no_copy(&self, blob: &Descriptor) -> bool {
         let parts = self.0.public.parts();
-        parts.store.runtime_evidence().keeps_layers()
+        parts.store.runtime_evidence().will_keep(&blob.digest)
             && blob.size > 0
             && !self.is_here(blob)
             && parts.swarm.me().role != Role::Seed
@@ -346,6 +346,10 @@ impl UnstoredResponse {
         };
         if let Some(senders) = blob.provenance.as_ref().and_then(|it| it.senders()) {
             store.add_senders(&blob.digest, &senders);
+        }
+        // The mirror may restart before the runtime has the file.
+        if blob.is_private {
+            store.add_senders(&blob.digest, &Senders::only(&passed.registry));
         }
         store.runtime_evidence().expect(blob.digest, passed);
         Some(())

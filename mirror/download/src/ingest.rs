@@ -1,8 +1,7 @@
 //! Reads a layer from the file that containerd is writing, so that a window can offer the pieces that have left its memory.
 //!
 //! containerd opens `ingest/NAME/data` before it requests a layer, and `ingest/NAME/ref` ends with the layer's digest. It then
-//! moves the file to `blobs`. With fast unpacking, a lent file may take its place. Nothing in the file is trusted: the caller checks
-//! each piece.
+//! moves the file to `blobs`. Fast unpacking writes the same file. Nothing in it is trusted: the caller checks each piece.
 //!
 //! With `discard_unpacked_layers`, containerd removes the file while other nodes may still read it. So the file stays open
 //! as long as its window, unless the disk comes near the kubelet's threshold. Finding, reading and closing it block.
@@ -22,7 +21,7 @@ const MAX_INGESTS: usize = 4096;
 const MAX_REFERENCE: u64 = 4096;
 
 #[derive(Debug, Clone)]
-pub(crate) struct RuntimeIngest(pub(crate) Arc<File>);
+pub(crate) struct RuntimeIngest(Arc<File>);
 
 impl RuntimeIngest {
     /// The newest readable file for `digest` in the runtime's content folder.

@@ -215,9 +215,6 @@ impl Downloads {
 
     async fn find_ingest(&self, digest: Digest) -> Option<RuntimeIngest> {
         let evidence = self.parts().store.runtime_evidence();
-        if let Some(lent) = evidence.lent(&digest) {
-            return Some(RuntimeIngest(lent.file.clone()));
-        }
         let folder = evidence.folder()?.to_owned();
         tokio::task::spawn_blocking(move || RuntimeIngest::find(&folder, &digest))
             .await

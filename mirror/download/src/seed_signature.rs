@@ -19,7 +19,7 @@ pub(crate) fn request(context: &DownloadContext, origins: &[ContentOrigin]) -> O
     let DownloadContext {
         store, swarm, task, ..
     } = context;
-    let spares_copies = store.runtime_evidence().keeps_layers() && !store.is_imported(task);
+    let spares_copies = store.runtime_evidence().will_keep(task) && !store.is_imported(task);
     let origin = origins
         .first()
         .filter(|_| spares_copies && context.scope.is_public())?

@@ -22,14 +22,14 @@ use darner_mirror_frontend::respond::describe_part;
 use darner_mirror_frontend::respond::range::{WantedRange, wanted};
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_records::{PullRecorder, RecordedUnpack};
-use darner_mirror_store::{ContentStore, LentFile};
+use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::oci::Platform;
 use darner_proto::oci::media_type::DOCKER_CONFIG;
 use darner_proto::pulls::PullId;
 use darner_proto::shortcoming::{UNPACK_CPU, UNPACK_UNSUITABLE};
 use darner_service::fast_unpack::{
-    MAX_CONFIG, UnpackEvent, UnpackObstacle, UnpackRequest, cpu_remedy, receive, receive_file, send,
+    MAX_CONFIG, UnpackEvent, UnpackObstacle, UnpackRequest, cpu_remedy, receive, send,
 };
 use darner_service::health::ProcessHealth;
 use darner_service::shutdown::ProcessShutdown;
@@ -37,9 +37,8 @@ use futures_util::{StreamExt as _, TryFutureExt as _};
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode, header};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
-use tokio::net::unix::OwnedReadHalf;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tower::ServiceExt as _;
@@ -60,7 +59,8 @@ pub(crate) struct FastUnpackFront {
     socket: PathBuf,
     registry: Router,
     pulls: PullRecorder,
-    stores: Vec<ContentStore>,
+    /// The public one, which has the evidence of what containerd keeps.
+    store: ContentStore,
     /// The outcome of the last check.
     problem: Arc<Mutex<Option<UnpackProblem>>>,
     attempts: Arc<Mutex<RecentAttempts>>,
@@ -154,7 +154,7 @@ impl FastUnpackFront {
         socket: PathBuf,
         registry: Router,
         pulls: PullRecorder,
-        stores: Vec<ContentStore>,
+        store: ContentStore,
         health: &ProcessHealth,
         shutdown: &ProcessShutdown,
     ) -> Router {
@@ -162,7 +162,7 @@ impl FastUnpackFront {
             socket,
             registry: registry.clone(),
             pulls,
-            stores,
+            store,
             problem: Arc::default(),
             attempts: Arc::default(),
             shutdown: shutdown.clone(),
@@ -296,17 +296,14 @@ impl FastUnpackFront {
             let event = receive(&mut connection).await?;
             record.waited = times.waited();
             match event {
-                UnpackEvent::Fetch {
-                    id,
-                    digest,
-                    offset,
-                    lent_size,
-                } => {
+                UnpackEvent::Discards { layers } => {
+                    self.store.runtime_evidence().add_discarded(&layers)
+                }
+                UnpackEvent::Fetch { id, digest, offset } => {
                     let transfer = self.clone().send_layer(
                         request.clone(),
                         times.clone(),
                         (id, digest, offset),
-                        lent_size,
                     );
                     transfers.retain(|it: &AbortOnDropHandle<_>| !it.is_finished());
                     transfers.push(AbortOnDropHandle::new(self.shutdown.spawn(transfer)));
@@ -336,19 +333,11 @@ impl FastUnpackFront {
         mut request: Parts,
         times: ImageTimes,
         (id, digest, offset): (u64, Digest, u64),
-        lent_size: Option<u64>,
     ) -> Option<()> {
-        let connection = self
+        let mut connection = self
             .connect(&UnpackRequest::Layer { id, offset })
             .await
             .ok()?;
-        let (returned, mut connection) = connection.into_split();
-        if let Some(size) = lent_size
-            && let Some(file) = receive_file(returned.as_ref()).await.ok()?
-        {
-            let file = Arc::new(file);
-            self.borrow(digest, Arc::new(LentFile { file, size }), returned);
-        }
         let (blobs, _) = request.uri.path().rsplit_once('/')?;
         let query = request
             .uri
@@ -378,22 +367,6 @@ impl FastUnpackFront {
                 .ok()?;
         }
         Some(())
-    }
-
-    /// Lets the stores read the process's file, until the process closes the connection.
-    fn borrow(&self, digest: Digest, lent: Arc<LentFile>, mut returned: OwnedReadHalf) {
-        for store in &self.stores {
-            store.runtime_evidence().lend(digest, &lent);
-        }
-        let shutdown = self.shutdown.clone();
-        self.shutdown.spawn(async move {
-            tokio::select! {
-                _ = returned.read_u8() => {}
-                () = shutdown.draining() => {}
-            }
-            // Freeing the blocks of a large file takes a while.
-            tokio::task::spawn_blocking(move || drop(lent));
-        });
     }
 
     async fn get(&self, mut request: Parts) -> Response<Body> {

@@ -62,6 +62,10 @@ impl RuntimeBlobOrigins {
             .collect()
     }
 
+    pub(super) fn has_labels(&self, digest: &Digest) -> bool {
+        self.labels.contains_key(digest)
+    }
+
     /// The registries of those repositories among `repositories` that the runtime has pulled the blob from.
     pub(super) fn registries_among(
         &self,

@@ -1,8 +1,7 @@
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use darner_mirror_store::{LentFile, LinkRecord, PassedBlob, StoreOptions};
+use darner_mirror_store::{LinkRecord, PassedBlob, StoreOptions};
 use darner_proto::name::Repository;
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
@@ -359,64 +358,35 @@ fn the_public_blobs_of_an_earlier_version_are_offered_as_presumed() {
 }
 
 #[tokio::test]
-async fn a_lent_file_is_offered_until_the_runtime_has_its_copy_or_the_store_has_one() {
-    for is_copied in [true, false] {
-        let mut fixture = fixture(&[]);
-        let (store, digest) = (fixture.content.public.clone(), Digest::sha256(b"one"));
-        let file = Arc::new(tempfile::tempfile_in(fixture.directory.path()).unwrap());
-        let lent = Arc::new(LentFile {
-            file: file.clone(),
-            size: 3,
-        });
-        store.runtime_evidence().lend(digest, &lent);
-        let mut write_and_scan = |bytes: &[u8]| {
-            (&*file).write_all(bytes).unwrap();
-            fixture.scan(Duration::ZERO);
-            store.keys()
-        };
-        let passed = PassedBlob {
-            registry: "r.example".parse().unwrap(),
-            map: Default::default(),
-        };
-        store.runtime_evidence().expect(digest, passed);
-        assert_eq!(write_and_scan(b"on"), []);
-        assert_eq!(write_and_scan(b"e"), [digest]);
-        assert_eq!(read(&store, &digest).await, "one");
-
-        if is_copied {
-            fixture.put(b"one");
-        }
-        drop(lent);
-        fixture.scan(Duration::ZERO);
-        assert_eq!(Arc::strong_count(&file), 1, "the lent file is still open");
-        assert_eq!(read(&store, &digest).await, "one");
-        assert_eq!(
-            (
-                store.is_runtime_backed(&digest),
-                store.runtime_evidence().keeps_layers()
-            ),
-            (is_copied, is_copied)
-        );
+async fn the_store_keeps_its_copy_of_a_layer_that_the_runtime_will_discard() {
+    let mut fixture = fixture(&[]);
+    let store = fixture.content.public.clone();
+    let layers @ [discarded, _] = [b"one", b"two"].map(|bytes| Digest::sha256(bytes));
+    fixture.scan(Duration::ZERO);
+    store.runtime_evidence().add_discarded(&[discarded]);
+    let evidence = store.runtime_evidence();
+    assert_eq!(layers.map(|it| evidence.will_keep(&it)), [false, true]);
+    for bytes in [b"one", b"two"] {
+        download(&store, bytes).await;
+        fixture.put(bytes);
     }
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    assert_eq!(layers.map(|it| store.is_runtime_backed(&it)), [false, true]);
 }
 
 #[test]
-fn a_lent_file_is_not_offered_unless_the_store_has_passed_its_blob_on() {
-    let mut fixture = fixture(&[]);
-    let mut file = tempfile::tempfile_in(fixture.directory.path()).unwrap();
-    file.write_all(b"one").unwrap();
-    let (lent, digest) = (
-        Arc::new(LentFile {
-            file: file.into(),
-            size: 3,
-        }),
-        Digest::sha256(b"one"),
-    );
-    list(&fixture.content.public, REPOSITORY, &digest);
-    fixture
-        .content
-        .stores()
-        .for_each(|it| it.runtime_evidence().lend(digest, &lent));
+fn a_private_layer_without_labels_is_offered_after_a_restart_if_its_registry_has_sent_it() {
+    let fixture = fixture(&[]);
+    let (sent, listed) = (fixture.put(b"one"), fixture.put(b"two"));
+    let store = fixture.content.private.as_ref().unwrap().store().clone();
+    publish(&store, REPOSITORY, &sent);
+    list(&store, REPOSITORY, &listed);
+    drop(store);
+    let mut fixture = fixture.restart();
     fixture.scan(Duration::ZERO);
-    assert!(fixture.content.holder(&digest).is_none());
+    let private = fixture.content.private.as_ref().unwrap();
+    assert_eq!(private.store().keys(), [sent]);
+    assert_eq!(private.senders_of_blob(&sent), [passed().registry]);
+    assert_eq!(fixture.content.public.keys(), []);
 }

@@ -85,7 +85,7 @@ pub(super) async fn bind(
             socket,
             registry.routes(),
             node.pulls.clone(),
-            node.stores(),
+            node.downloads.parts().store.clone(),
             &node.health,
             shutdown,
         ),

@@ -371,10 +371,6 @@ impl Ledger {
         }
     }
 
-    pub(super) fn keeps_runtime_files(&self) -> bool {
-        self.keeps_runtime_files
-    }
-
     /// Sets whether the runtime's files stay open after a use. Returns those to close.
     pub(super) fn keep_runtime_files(&mut self, keeps: bool) -> Vec<Arc<File>> {
         let has_kept = std::mem::replace(&mut self.keeps_runtime_files, keeps);

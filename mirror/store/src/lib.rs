@@ -91,7 +91,7 @@ pub use reserve::BESIDE_WORKLOADS;
 pub use retention::ContentTtl;
 pub use retention::MAX_TTL_SECONDS;
 pub use runtime::RuntimeFileOutcome;
-pub use runtime_evidence::{LentFile, PassedBlob, SharingObstacle};
+pub use runtime_evidence::{PassedBlob, SharingObstacle};
 pub use scrub::ScrubSchedule;
 pub use senders::Senders;
 pub use span::{FileSpan, MAX_SPAN};

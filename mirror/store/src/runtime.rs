@@ -75,12 +75,7 @@ impl ContentStore {
         path: &Path,
         is_intact: impl FnOnce(&File, u64) -> io::Result<bool>,
     ) -> io::Result<RuntimeFileOutcome> {
-        // Until the runtime has its copy, a lent file stands in for it. That file has no name, so it must stay open.
-        let file = disk::open(path).map(Arc::new).or_else(|error| {
-            let lent = self.runtime_evidence().lent_whole(digest);
-            lent.filter(|_| self.inner.ledger.lock().keeps_runtime_files())
-                .ok_or(error)
-        })?;
+        let file = Arc::new(disk::open(path)?);
         let (inner, size) = (&self.inner, file.metadata()?.len());
         let held = self.size_of(digest);
         if is_busy(&mut inner.ledger.lock(), digest) {
@@ -120,14 +115,6 @@ impl ContentStore {
             inner.remove_files(vec![unknown], vec![own]);
         }
         Ok(RuntimeFileOutcome::Taken)
-    }
-
-    /// The runtime has its copy of a lent file, which the store now closes. Blocks.
-    pub fn runtime_copied(&self, digest: &Digest) {
-        let blob = self.inner.ledger.lock().runtime_blob(digest);
-        if let Some(Ok(file)) = blob.as_ref().map(|it| disk::open(&it.path)) {
-            self.inner.ledger.lock().share(digest, &Arc::new(file));
-        }
     }
 
     /// The runtime has removed its file. Blocks.

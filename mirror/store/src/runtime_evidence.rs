@@ -1,20 +1,22 @@
 //! What the content service and the scan of the runtime's folder tell each other.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::piece_map::PieceMap;
+use darner_service::fast_unpack::MAX_DURATION;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Each scan takes or drops them, so there are few. Further ones are offered only after a restart.
 const MAX_EXPECTED: usize = 4096;
+/// Beyond this number, the layers of earlier pulls are forgotten.
+const MAX_DISCARDED: usize = 4096;
 
 #[derive(Debug, Default)]
 pub struct RuntimeEvidence {
@@ -25,7 +27,8 @@ pub struct RuntimeEvidence {
     obstacle: Mutex<Option<SharingObstacle>>,
     expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
     added: Notify,
-    lent: Mutex<HashMap<Digest, Weak<LentFile>>>,
+    /// The layers that the runtime will remove after their pull, each with the time at which fast unpacking has said so.
+    discarded: Mutex<HashMap<Digest, Instant>>,
     /// The blobs that the runtime had before this process, with their repositories.
     labels: OnceLock<Arc<[(Digest, Repository)]>>,
 }
@@ -35,14 +38,6 @@ pub struct RuntimeEvidence {
 pub struct PassedBlob {
     pub registry: RegistryName,
     pub map: PieceMap,
-}
-
-/// The file in which fast unpacking keeps a layer until the runtime has its copy. The loan ends when this is dropped.
-#[derive(Debug)]
-pub struct LentFile {
-    pub file: Arc<File>,
-    /// Of the whole layer.
-    pub size: u64,
 }
 
 /// Why a node without room shares less than it could.
@@ -88,12 +83,34 @@ impl RuntimeEvidence {
         }
     }
 
+    /// Judged by the runtime's earlier pulls.
     pub fn keeps_layers(&self) -> bool {
         self.keeps_layers.load(Ordering::Relaxed)
     }
 
     pub fn set_keeps_layers(&self, keeps: bool) {
         self.keeps_layers.store(keeps, Ordering::Relaxed);
+    }
+
+    /// Whether the runtime's file can take the place of the store's copy.
+    pub fn will_keep(&self, digest: &Digest) -> bool {
+        self.keeps_layers() && !self.will_discard(digest)
+    }
+
+    pub fn will_discard(&self, digest: &Digest) -> bool {
+        let discarded = self.discarded.lock();
+        discarded
+            .get(digest)
+            .is_some_and(|since| since.elapsed() < MAX_DURATION)
+    }
+
+    /// The runtime will remove these layers when their pull ends.
+    pub fn add_discarded(&self, layers: &[Digest]) {
+        let (mut discarded, now) = (self.discarded.lock(), Instant::now());
+        if discarded.len() + layers.len() > MAX_DISCARDED {
+            discarded.clear();
+        }
+        discarded.extend(layers.iter().map(|digest| (*digest, now)));
     }
 
     pub fn set_labels(&self, labels: Arc<[(Digest, Repository)]>) {
@@ -110,23 +127,6 @@ impl RuntimeEvidence {
             expected.insert(digest, (Instant::now(), blob));
             self.added.notify_one();
         }
-    }
-
-    pub fn lend(&self, digest: Digest, file: &Arc<LentFile>) {
-        let mut lent = self.lent.lock();
-        lent.retain(|_, it| it.strong_count() > 0);
-        lent.insert(digest, Arc::downgrade(file));
-    }
-
-    /// The file may still be growing.
-    pub fn lent(&self, digest: &Digest) -> Option<Arc<LentFile>> {
-        self.lent.lock().get(digest)?.upgrade()
-    }
-
-    /// A lent file that has all of the layer.
-    pub fn lent_whole(&self, digest: &Digest) -> Option<Arc<File>> {
-        let lent = self.lent(digest)?;
-        (lent.file.metadata().ok()?.len() == lent.size).then(|| lent.file.clone())
     }
 
     pub fn expected(&self) -> Vec<Digest> {

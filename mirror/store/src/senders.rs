@@ -50,6 +50,10 @@ impl Senders {
         self.registries.contains(registry)
     }
 
+    pub fn registries(&self) -> &[RegistryName] {
+        &self.registries
+    }
+
     pub fn has_registry(&self) -> bool {
         !self.registries.is_empty()
     }

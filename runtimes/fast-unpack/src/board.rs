@@ -172,10 +172,6 @@ impl JobBoard {
         }
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        self.jobs.is_empty()
-    }
-
     pub(crate) fn must_yield(&self, now: Instant, id: JobId) -> bool {
         self.jobs.get(&id).is_some_and(
             |job| matches!(job.state, JobState::Displaced { since } if now >= since + job.grace()),

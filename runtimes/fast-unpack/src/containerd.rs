@@ -7,7 +7,7 @@ mod writer;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use futures_util::stream::BoxStream;
@@ -54,7 +54,7 @@ impl Snapshotter {
 #[derive(Debug, Clone)]
 pub(crate) struct ContainerdClient {
     channel: Channel,
-    namespace: &'static str,
+    pub(crate) namespace: &'static str,
     pub(crate) snapshotter: Snapshotter,
     /// Protects what this client creates from containerd's garbage collection.
     lease: Option<AsciiMetadataValue>,
@@ -202,7 +202,30 @@ impl ContainerdClient {
 
     pub(crate) async fn snapshotter_root(&self) -> Result<PathBuf> {
         let name = self.snapshotter.name();
-        let text = format!("type==io.containerd.snapshotter.v1,id=={name}");
+        let root = self.exported("snapshotter", name, "root").await?;
+        Ok(root
+            .with_context(|| format!("containerd has no snapshotter {name}"))?
+            .into())
+    }
+
+    /// Fails if containerd would ignore a blob that it finds there.
+    pub(crate) async fn shared_content_root(&self) -> Result<PathBuf> {
+        let (root, policy) = tokio::try_join!(
+            self.exported("content", "content", "root"),
+            self.exported("metadata", "bolt", "policy")
+        )?;
+        ensure!(
+            policy.as_deref() == Some("shared"),
+            "containerd's content_sharing_policy is not shared"
+        );
+        Ok(root
+            .context("containerd names no content directory")?
+            .into())
+    }
+
+    /// A value that one of containerd's plugins publishes.
+    async fn exported(&self, kind: &str, id: &str, key: &str) -> Result<Option<String>> {
+        let text = format!("type==io.containerd.{kind}.v1,id=={id}");
         let found: PluginList = self
             .call(
                 "containerd.services.introspection.v1.Introspection",
@@ -211,13 +234,8 @@ impl ContainerdClient {
             )
             .await
             .map_err(failed)?;
-        let root = found
-            .plugins
-            .into_iter()
-            .find_map(|mut it| it.exports.remove("root"));
-        Ok(root
-            .with_context(|| format!("containerd has no snapshotter {name}"))?
-            .into())
+        let mut plugins = found.plugins.into_iter();
+        Ok(plugins.find_map(|mut it| it.exports.remove(key)))
     }
 
     /// The running CRI plugin's config as JSON. From containerd 2.0 it lacks the settings for images.

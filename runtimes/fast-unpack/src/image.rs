@@ -21,12 +21,13 @@ const ESTARGZ_LABELS: &str = "containerd.io/snapshot/stargz/";
 
 #[derive(Debug)]
 pub(crate) struct PulledImage {
+    pub(crate) manifest: Digest,
     pub(crate) config: Digest,
     pub(crate) config_bytes: Bytes,
     pub(crate) layers: Vec<ImageLayer>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ImageLayer {
     /// The base layer has 1.
     pub(crate) number: usize,
@@ -41,7 +42,7 @@ pub(crate) struct ImageLayer {
     pub(crate) is_kept: bool,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BlobJson {
     media_type: String,
@@ -79,15 +80,17 @@ impl PulledImage {
             found.size <= MAX_MANIFEST as u64,
             "the manifest is too large"
         );
-        let manifest: Vec<_> = containerd
-            .read_content(found.digest.parse()?)
-            .await?
-            .try_collect()
-            .await?;
-        Self::parse(&manifest.concat(), &found.labels, config)
+        let name = found.digest.parse()?;
+        let manifest: Vec<_> = containerd.read_content(name).await?.try_collect().await?;
+        Self::parse(name, &manifest.concat(), &found.labels, config)
     }
 
-    fn parse(manifest: &[u8], manifest_labels: &Labels, config: &[u8]) -> Result<Self> {
+    fn parse(
+        name: Digest,
+        manifest: &[u8],
+        manifest_labels: &Labels,
+        config: &[u8],
+    ) -> Result<Self> {
         let manifest: ManifestJson =
             serde_json::from_slice(manifest).context("the manifest is unusual")?;
         ensure!(
@@ -135,6 +138,7 @@ impl PulledImage {
             });
         }
         Ok(Self {
+            manifest: name,
             config: manifest.config.digest,
             config_bytes: Bytes::copy_from_slice(config),
             layers,

@@ -3,6 +3,8 @@
 //! A snapshot needs its committed parent. So each layer is staged in a directory of one temporary snapshot, and renamed into
 //! its own snapshot when the layer below is committed.
 //!
+//! A snapshot is committed only after its blob, since containerd never fetches a layer for which it has a snapshot.
+//!
 //! Blobs and committed snapshots belong to the lease of containerd's pull, so they last exactly as long as if containerd had
 //! made them. The staged files belong to the job's *work* lease, which expires even if this process never runs again.
 
@@ -12,12 +14,12 @@ use std::collections::HashSet;
 use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use darner_proto::digest::Digest;
 use darner_service::fast_unpack::{MAX_DURATION, UnpackEvent, UnpackObstacle};
-use darner_service::shutdown::ProcessShutdown;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,12 +29,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::board::{Admission, JobBoard, JobId, MissingLayer};
 use crate::containerd::{ContainerdClient, Labels};
-use crate::image::{ImageLayer, PulledImage};
-use crate::later_copy::{DeferredWriter, LaterCopies, LayerFile};
+use crate::content_files::ContentDirectory;
+use crate::image::{ImageLayer, PulledImage, UNCOMPRESSED};
 use crate::node::SuitableNode;
 use crate::obstacle::Classify as _;
 use crate::pipeline::{self, StagedLayer};
-use crate::transfer::{self, LayerTransfer, RequestedLayers};
+use crate::transfer::{BegunTransfer, LayerTransfer, RequestedLayers};
 use crate::watchdog::JobProgress;
 use commits::{CommitQueue, PlannedLayer};
 
@@ -55,9 +57,8 @@ pub(crate) struct ImageJob<'a> {
     pub(crate) image: PulledImage,
     pub(crate) board: &'a watch::Sender<JobBoard>,
     pub(crate) requested: &'a RequestedLayers,
-    pub(crate) copies: &'a LaterCopies,
-    /// The files of committed layers that containerd is to get later, with the layers' numbers.
-    pub(crate) uncopied: Mutex<Vec<(usize, Arc<LayerFile>)>>,
+    /// Why a layer has passed through gRPC, if one has.
+    pub(crate) why_streamed: Mutex<Option<String>>,
     pub(crate) mirror: mpsc::Sender<UnpackEvent>,
     pub(crate) progress: Arc<JobProgress>,
     pub(crate) threads: TaskTracker,
@@ -65,14 +66,6 @@ pub(crate) struct ImageJob<'a> {
     pub(crate) extractions: Mutex<HashSet<Digest>>,
     /// Ends the job once it has committed the layers that are ready.
     pub(crate) stop: CancellationToken,
-}
-
-/// A layer that waits for its commit.
-#[derive(Debug)]
-struct ReadyLayer {
-    files: StagedLayer,
-    /// `None` if containerd's copy is taken care of.
-    compressed: Option<DeferredWriter>,
 }
 
 impl ImageJob<'_> {
@@ -92,26 +85,7 @@ impl ImageJob<'_> {
         }
     }
 
-    /// Gives containerd the compressed layers that it lacks. Follows [`Self::run`].
-    pub(crate) async fn copy_layers(&self, shutdown: &ProcessShutdown) -> Result<()> {
-        let files = std::mem::take(&mut *self.uncopied.lock());
-        let copies = Vec::from_iter(files.into_iter().map(|(number, file)| {
-            (
-                self.key(format_args!("copy{number}")),
-                &self.image.layers[number - 1],
-                file,
-            )
-        }));
-        if copies.is_empty() {
-            return Ok(());
-        }
-        // The manifest keeps each blob once it is committed.
-        let work = self.node.containerd.with_lease(&self.key("work"))?;
-        let copied = self.copies.make(copies, &work, self.board, shutdown).await;
-        copied.with_context(|| format!("containerd lacks a compressed layer of {}; before an export or a push, run ctr content fetch", self.image.config))
-    }
-
-    /// Removes the staged files. Follows [`Self::copy_layers`].
+    /// Removes the staged files. Follows [`Self::run`].
     pub(crate) async fn clean_up(&self) -> Result<()> {
         self.threads.close();
         let _ = timeout(THREADS_TIMEOUT, self.threads.wait()).await;
@@ -229,12 +203,8 @@ impl ImageJob<'_> {
             .context("the staging snapshot exists already")?
             .directory;
 
-        let bytes = layers
-            .iter()
-            .map(|it| it.blob.size)
-            .fold(0, u64::saturating_add);
-        let copies_later =
-            self.node.allows_later_copies(bytes)? && self.copies.has_room_for(layers.len());
+        let content = self.pull.shared_content_root().await;
+        let content = content.and_then(|root| ContentDirectory::open(root, self.image.manifest));
 
         let (mut stages, mut planned, mut is_useless) =
             (Vec::new(), Vec::new(), CancellationToken::new());
@@ -248,14 +218,8 @@ impl ImageJob<'_> {
                 self.progress
                     .update(|it| it.expected = it.expected.saturating_add(layer.blob.size));
                 stages.push(
-                    self.stage_while_claimed(
-                        layer,
-                        &staging,
-                        copies_later,
-                        is_useless.clone(),
-                        sender,
-                    )
-                    .boxed(),
+                    self.stage_while_claimed(layer, &staging, &content, is_useless.clone(), sender)
+                        .boxed(),
                 );
             }
             planned.push(PlannedLayer {
@@ -282,14 +246,14 @@ impl ImageJob<'_> {
         &self,
         layer: &ImageLayer,
         staging: &Path,
-        copies_later: bool,
+        content: &Result<ContentDirectory>,
         is_useless: CancellationToken,
-        result: oneshot::Sender<Result<ReadyLayer>>,
+        result: oneshot::Sender<Result<StagedLayer>>,
     ) {
         tokio::select! {
             biased;
             () = self.until(|board| !board.has_claim(self.id, layer.chain_id)) => {}
-            staged = self.stage(layer, staging, copies_later, &is_useless) => {
+            staged = self.stage(layer, staging, content, &is_useless) => {
                 if staged.is_err() {
                     is_useless.cancel();
                 }
@@ -298,25 +262,26 @@ impl ImageJob<'_> {
         }
     }
 
-    /// Returns when the tar has matched its diffID, and the compressed layer is in the content store or in a file.
+    /// Returns when the tar has matched its diffID, and the compressed layer is in the content store.
     async fn stage(
         &self,
         layer: &ImageLayer,
         staging: &Path,
-        copies_later: bool,
+        content: &Result<ContentDirectory>,
         is_useless: &CancellationToken,
-    ) -> Result<ReadyLayer> {
+    ) -> Result<StagedLayer> {
         let transfer = LayerTransfer {
             layer,
             containerd: &self.pull,
+            content,
+            why_streamed: &self.why_streamed,
             requested: self.requested,
             mirror: &self.mirror,
             progress: &self.progress,
-            copies: self.copies,
-            waits_in: copies_later.then_some(staging),
             tasks: &self.threads,
+            has_matched: Arc::default(),
         };
-        let (sender, compressed) = mpsc::channel(transfer::QUEUE);
+        let BegunTransfer { compressed, stored } = transfer.begin().await?;
         let directory = staging.join(layer.number.to_string());
         let unpacking = pipeline::unpack(
             layer,
@@ -328,13 +293,21 @@ impl ImageJob<'_> {
         );
         let unpacking = is_useless.run_until_cancelled(unpacking).map(|staged| {
             let staged = staged.unwrap_or_else(|| Err(anyhow!("a layer below has failed")));
-            anyhow::Ok(staged.inspect_err(|_| is_useless.cancel()))
+            match staged {
+                Ok(_) => transfer.has_matched.store(true, Ordering::Relaxed),
+                Err(_) => is_useless.cancel(),
+            }
+            anyhow::Ok(staged)
         });
         // A layer that cannot be unpacked here is still downloaded, as containerd would have to do next.
-        let (place, staged) = tokio::try_join!(transfer.run(sender), unpacking)?;
-        let stored = transfer.finish(place, staged.is_ok()).await;
-        let files = staged.classify(UnpackObstacle::UnusualImage)?;
-        stored.map(|compressed| ReadyLayer { files, compressed })
+        let (has_diff_id, staged) = tokio::try_join!(stored, unpacking)?;
+        let staged = staged.classify(UnpackObstacle::UnusualImage)?;
+        if !has_diff_id {
+            self.pull
+                .label_content(layer.blob.digest, UNCOMPRESSED, layer.diff_id.to_string())
+                .await?;
+        }
+        Ok(staged)
     }
 
     async fn until(&self, condition: impl Fn(&JobBoard) -> bool) {

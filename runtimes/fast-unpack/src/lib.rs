@@ -4,8 +4,8 @@
 //! delays the end of the config, and hands it to this process ([`darner_service::fast_unpack`]).
 //!
 //! The process trusts nothing from the mirror. containerd must be fetching a config with that digest, and supplies the
-//! manifest. A snapshot is committed only after its tar has matched the diffID in the config. Every error has the same
-//! effect: that layer and those above it are left to containerd.
+//! manifest. A snapshot is committed only after its tar has matched the diffID in the config, and its blob is in the content store. Every
+//! error has the same effect: that layer and those above it are left to containerd.
 //!
 //! ```text
 //! server    the mirror's connections
@@ -17,12 +17,14 @@
 //!        |--> image      the layers, from the manifest and the config
 //!        |--> board      which images run at once, and layers that several pulls share
 //!        |--> transfer   one compressed layer: from its source to the pipeline and the content store
-//!        |     '--> later_copy   a file for that layer, so that the pull does not wait for the content store
+//!        |     '--> blob_writer     writes and commits it under containerd's lock
+//!        |            '--> content_files   its file in containerd's directory
 //!        '--> pipeline   three threads that inflate, hash and write
 //!              |--> archive   reads a tar
 //!              |--> tree      writes its entries as containerd does for overlayfs
 //!              '--> erofs     writes them into one file, as `mkfs.erofs` does
 //! containerd   the client for its gRPC API
+//! chunks       buffers and readers between threads
 //! obstacle     the kinds of errors, for metrics
 //! ```
 //!
@@ -32,12 +34,14 @@
 
 mod admission;
 mod archive;
+mod blob_writer;
 mod board;
+mod chunks;
 mod containerd;
+mod content_files;
 mod erofs;
 mod image;
 mod job;
-mod later_copy;
 mod node;
 mod obstacle;
 mod pipeline;

@@ -36,12 +36,6 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_ADMIN);
 /// The part of the disk that stays free, so that containerd can take over before the staged files are gone.
 const RESERVE_PERCENT: u64 = 5;
-/// A later copy needs room for a layer twice. The kubelet removes images if less than 15 % are free.
-const LATER_COPY_RESERVE_PERCENT: u64 = 20;
-/// For each compressed byte: this process's file, containerd's copy, and the unpacked files.
-const LATER_COPY_ROOM: u64 = 5;
-/// On a fuller disk, the second copy may take one such part of the room.
-const NEGLIGIBLE_PARTS: u64 = 50;
 
 /// The program for which containerd pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +50,6 @@ pub(crate) struct SuitableNode {
     pub(crate) settings: ContainerdPullSettings,
     /// containerd creates its socket anew at each start.
     pub(crate) started_at: SystemTime,
-    client: PullClient,
     pub(crate) snapshotter_root: PathBuf,
 }
 
@@ -135,33 +128,20 @@ impl SuitableNode {
             containerd,
             settings,
             started_at: socket.metadata()?.modified()?,
-            client,
             snapshotter_root,
         })
     }
 
     pub(crate) fn check_room(&self, needed: u64) -> Result<()> {
-        if self.room(RESERVE_PERCENT)? <= needed {
+        let disk = rustix::fs::statvfs(&self.snapshotter_root)?;
+        let usable = disk
+            .f_bavail
+            .saturating_sub(disk.f_blocks / 100 * RESERVE_PERCENT);
+        if usable.saturating_mul(disk.f_frsize) <= needed {
             return Err(anyhow!("containerd's disk has too little free space")
                 .classify(UnpackObstacle::Disk));
         }
         Ok(())
-    }
-
-    /// Whether a pull may end before containerd has its copy of so many compressed bytes. Docker's users push what they have just
-    /// pulled, and a containerd that syncs promises that the copy survives a power cut.
-    pub(crate) fn allows_later_copies(&self, bytes: u64) -> Result<bool> {
-        let fits = self.room(LATER_COPY_RESERVE_PERCENT)? > bytes.saturating_mul(LATER_COPY_ROOM)
-            || self.room(RESERVE_PERCENT)? > bytes.saturating_mul(NEGLIGIBLE_PARTS);
-        Ok(fits && self.client == PullClient::Cri && !self.settings.syncs)
-    }
-
-    fn room(&self, reserve_percent: u64) -> Result<u64> {
-        let disk = rustix::fs::statvfs(&self.snapshotter_root)?;
-        let usable = disk
-            .f_bavail
-            .saturating_sub(disk.f_blocks / 100 * reserve_percent);
-        Ok(usable.saturating_mul(disk.f_frsize))
     }
 }
 

@@ -1,16 +1,17 @@
 //! Unpacks one layer on three threads: the first inflates it, and passes each chunk to one that hashes and one that writes.
 
 use std::fs::File;
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::sync::mpsc::{self, Sender};
 use tokio_util::task::TaskTracker;
 
+use crate::chunks::{ChunkPool, ChunkReader};
 use crate::containerd::Snapshotter;
 use crate::erofs;
 use crate::image::ImageLayer;
@@ -80,7 +81,7 @@ impl Drop for StagingDirectory {
 /// Returns only if the whole tar has matched its diffID. The threads end soon after the future is dropped.
 pub(crate) async fn unpack(
     layer: &ImageLayer,
-    compressed: Receiver<Bytes>,
+    compressed: Box<dyn Read + Send>,
     snapshotter: Snapshotter,
     directory: PathBuf,
     threads: &TaskTracker,
@@ -95,7 +96,8 @@ pub(crate) async fn unpack(
     let (progress, is_wanted) = (progress.clone(), Arc::new(()));
     let wanted = Arc::downgrade(&is_wanted);
     let inflating = threads.spawn_blocking(move || {
-        let tar = decoder(ChunkReader::new(compressed), may_be_compressed)?;
+        let counted = CountedReader(compressed, progress.clone());
+        let tar = decoder(counted, may_be_compressed)?;
         distribute(tar, &[to_hasher, to_writer], || {
             progress.advance();
             wanted.strong_count() > 0
@@ -141,7 +143,10 @@ pub(crate) async fn unpack(
 }
 
 /// Like containerd, this goes by the first bytes, since media types often name the wrong compression.
-fn decoder(mut source: ChunkReader, may_be_compressed: bool) -> io::Result<Box<dyn Read>> {
+fn decoder(mut source: CountedReader, may_be_compressed: bool) -> io::Result<Box<dyn Read>> {
+    let mut start = Vec::new();
+    source.by_ref().take(4).read_to_end(&mut start)?;
+    let mut source = BufReader::with_capacity(CHUNK, io::Cursor::new(start).chain(source));
     Ok(match source.fill_buf()? {
         _ if !may_be_compressed => Box::new(source),
         [0x1f, 0x8b, 0x08, ..] => Box::new(MultiGzDecoder::new(source)),
@@ -158,14 +163,15 @@ fn distribute(
     targets: &[Sender<Bytes>],
     goes_on: impl Fn() -> bool,
 ) -> io::Result<()> {
+    let mut pool = ChunkPool::new(CHUNK);
     loop {
-        let (mut chunk, mut length) = (vec![0; CHUNK], 0);
+        let (mut chunk, mut length) = (pool.take(), 0);
         while length < CHUNK
             && let read @ 1.. = tar.read(&mut chunk[length..])?
         {
             length += read;
         }
-        let chunk = Bytes::from(chunk).slice(..length);
+        let chunk = pool.share(chunk, length);
         if length == 0
             || !goes_on()
             || targets
@@ -177,39 +183,13 @@ fn distribute(
     }
 }
 
-struct ChunkReader {
-    chunks: Receiver<Bytes>,
-    current: Bytes,
-}
+/// Counts the compressed bytes that the pipeline has taken. The download may be far ahead.
+struct CountedReader(Box<dyn Read + Send>, Arc<JobProgress>);
 
-impl ChunkReader {
-    fn new(chunks: Receiver<Bytes>) -> Self {
-        Self {
-            chunks,
-            current: Bytes::new(),
-        }
-    }
-}
-
-impl BufRead for ChunkReader {
-    fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.current.is_empty()
-            && let Some(next) = self.chunks.blocking_recv()
-        {
-            self.current = next;
-        }
-        Ok(&self.current)
-    }
-
-    fn consume(&mut self, length: usize) {
-        self.current.advance(length);
-    }
-}
-
-impl Read for ChunkReader {
+impl Read for CountedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.fill_buf()?.read(buffer)?;
-        self.consume(length);
+        let length = self.0.read(buffer)?;
+        self.1.update(|it| it.received += length as u64);
         Ok(length)
     }
 }

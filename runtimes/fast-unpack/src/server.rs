@@ -30,7 +30,6 @@ use crate::board::JobBoard;
 use crate::containerd::ContainerdClient;
 use crate::image::PulledImage;
 use crate::job::ImageJob;
-use crate::later_copy::LaterCopies;
 use crate::node::{PullClient, SuitableNode, containerd_process};
 use crate::obstacle::{Classify as _, obstacle_of};
 use crate::priority::has_own_priority;
@@ -68,7 +67,6 @@ struct UnpackServer {
     /// The names of the jobs that may still need their leases.
     lease_owners: Mutex<HashSet<String>>,
     requested: RequestedLayers,
-    copies: LaterCopies,
     shutdown: ProcessShutdown,
 }
 
@@ -91,7 +89,6 @@ pub async fn serve(
         clients: clients.map(|it| (it, watch::Sender::default())).collect(),
         lease_owners: Mutex::default(),
         requested: RequestedLayers::new(shutdown.clone()),
-        copies: LaterCopies::default(),
         shutdown: shutdown.clone(),
     });
     let starting = server.clone();
@@ -251,8 +248,7 @@ impl UnpackServer {
             image,
             board,
             requested: &self.requested,
-            copies: &self.copies,
-            uncopied: Mutex::default(),
+            why_streamed: Mutex::default(),
             mirror: sender,
             progress: Arc::default(),
             threads: Default::default(),
@@ -276,18 +272,20 @@ impl UnpackServer {
         let _ = send(&mut mirror, &done(counts, error.as_ref())).await;
         let rest =
             error.map(|error| format!("; the rest is left to containerd: {}", reason(&error)));
+        let streamed = job.why_streamed.lock().take();
+        let streamed = streamed.map(|why| format!("; layers were copied through gRPC: {why}"));
         (self.options.log)(format_args!(
-            "image {}: unpacked {} of {} layers{}",
+            "image {}: unpacked {} of {} layers{}{}",
             job.image.config,
             counts.unpacked_layers(),
             job.image.layers.len(),
+            streamed.unwrap_or_default(),
             rest.unwrap_or_default()
         ));
         drop((mirror, permit));
-        let copied = timeout(MAX_DURATION, job.copy_layers(&self.shutdown)).await;
         let cleaned = timeout(CLEANUP_TIMEOUT, job.clean_up()).await;
         self.lease_owners.lock().remove(&job.name);
-        copied?.and(cleaned?)
+        cleaned?
     }
 
     /// Runs the job, passes its requests and its progress to the mirror, and ends it if it should give up.
@@ -299,6 +297,10 @@ impl UnpackServer {
         mut watchdog: Watchdog,
         containerd: Option<i32>,
     ) -> Result<()> {
+        let discarded = job.image.layers.iter().filter(|it| !it.is_kept);
+        let layers = Vec::from_iter(discarded.map(|it| it.blob.digest));
+        // If the mirror has left, the first heartbeat shows that.
+        let _ = send(mirror, &UnpackEvent::Discards { layers }).await;
         let mut running = timeout(MAX_DURATION, job.run()).boxed();
         let mut why_stopped = None;
         let (mut threads, mut containerd) = (

@@ -35,7 +35,7 @@ pub(crate) struct ProgressCounts {
     pub(crate) missing_layers: Option<u64>,
     pub(crate) committed_layers: u64,
     pub(crate) layers_of_other_jobs: u64,
-    /// Compressed bytes of the job's own layers.
+    /// Compressed bytes of the job's own layers, and those that the pipelines have taken.
     pub(crate) expected: u64,
     pub(crate) received: u64,
 }
@@ -150,8 +150,8 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Judges the same interval. containerd is busy with the job's compressed layers, so its threads show what it would get.
-    /// Its times are zero if they cannot be read.
+    /// Judges the same interval. containerd answers the job's calls, so its threads show what it would get. Its times are zero
+    /// if they cannot be read.
     pub(crate) fn check_cpu(
         &mut self,
         interval: Duration,

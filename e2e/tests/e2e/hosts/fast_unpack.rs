@@ -1,11 +1,13 @@
 //! Fast unpacking with a real containerd: it gets its own result, and no failure costs it a pull.
 
 mod archives;
+mod blobs;
 mod equality;
 mod erofs;
 mod histories;
 mod node;
 mod power_cut;
+mod sharing;
 mod side_by_side;
 
 use std::fs;
@@ -21,7 +23,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::{darner, wait};
 use darner_mock::{InjectedFault, InjectionRule, RegistryContent};
 use darner_proto::pulls::FastUnpack;
-use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, receive_file, send};
+use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, send};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -157,55 +159,6 @@ fn layers_that_containerd_has_are_not_fetched_again() {
         check(first, 2, "").and(check(second, 2, ""))?;
         node.check_counts(3 + 2 + 3, 0, "").await
     });
-}
-
-#[test]
-#[ignore = "./test extended: needs root and a container runtime"]
-fn containerd_gets_its_copy_when_no_image_is_being_unpacked_and_never_if_it_discards_layers() {
-    for discards in [false, true] {
-        on_each_release(
-            &format!("unpack_copy_{discards}"),
-            async |scene, release| {
-                let content = RegistryContent::default();
-                let upstream = TestUpstream::serving(scene, &content).await?;
-                let settings = format!("containerd.discard_unpacked_layers = {discards}");
-                let node = UnpackingNode::start(scene, &upstream, release, &settings).await?;
-                let (image, stalled) = (image(&content, &["a"]), slow_image(&content, "stalled"));
-                upstream.rule(InjectionRule::new(
-                    stalled.blobs[0].digest.to_string(),
-                    InjectedFault::Stall(1),
-                ));
-                let copy = node.containerd.blob_file(&image.blobs[0]);
-                let beside_it = async {
-                    node.wait_for_ingests(1).await?;
-                    check(node.pull(&image).await?, 1, "")?;
-                    wait::until("the copy's beginning", async || {
-                        let ingests = ctr(&node.containerd, "content active").await.ok()?;
-                        (discards || ingests.contains("-copy1")).then_some(())
-                    })
-                    .await?;
-                    ensure!(!copy.exists(), "the copy has not waited");
-                    Ok(())
-                };
-                tokio::select! {
-                    ended = node.pull(&stalled) => bail!("{ended:?}"),
-                    result = beside_it => result?,
-                }
-                node.wait_until_clean().await?;
-                let export = format!(
-                    "images export {} {}",
-                    scene.path("export").display(),
-                    image.reference(NAME)
-                );
-                let exported = ctr(&node.containerd, &export).await;
-                ensure!(
-                    exported.is_ok() != discards && copy.exists() != discards,
-                    "{exported:?}"
-                );
-                Ok(())
-            },
-        );
-    }
 }
 
 #[test]
@@ -385,10 +338,7 @@ fn a_download_outlasts_a_crash_of_containerd_and_a_stop_of_darner() {
         ensure!(killed.is_ok() && failed.is_err(), "{killed:?}, {failed:?}");
         let node = node.restart_containerd().await?;
         check(node.pull(&cut).await?, 1, "")?;
-        // containerd is down when its copy of the layer is due.
-        kill_containerd(&node.containerd).await?;
-        tokio::time::sleep(std::time::Duration::from_secs(6)).await;
-        let node = node.restart_containerd().await?;
+        node.check_export(&cut).await?;
         let copies = upstream.request_log().ratio(&cut);
         ensure!(copies < 1.05, "{}", upstream.request_log().describe());
         node.wait_until_clean().await?;
@@ -537,18 +487,11 @@ async fn offer(node: &UnpackingNode, config: &str, layer: &[u8]) -> Result<Strin
     .await?;
     loop {
         match receive(&mut connection).await? {
-            UnpackEvent::Fetch { id, lent_size, .. } => {
+            UnpackEvent::Fetch { id, .. } => {
                 let mut connection = connect(UnpackRequest::Layer { id, offset: 0 }).await?;
-                if lent_size.is_some() {
-                    let file = receive_file(&connection).await?;
-                    ensure!(
-                        file.is_some_and(|it| it.set_len(0).is_err()),
-                        "the lent file is missing or writable"
-                    );
-                }
                 connection.write_all(layer).await?
             }
-            UnpackEvent::Progress { .. } => {}
+            UnpackEvent::Discards { .. } | UnpackEvent::Progress { .. } => {}
             UnpackEvent::Done { reason, .. } => return Ok(reason.unwrap_or_default()),
         }
     }
@@ -596,16 +539,17 @@ fn neither_another_client_nor_a_lying_mirror_gets_a_snapshot_committed() {
                     &layer[..],
                     "is not pulling this image",
                 ),
-                (&config, &flipped, "does not match its diffID"),
-                (&config, &layer[..1536], "has sent only"),
-                (&config, &layer.repeat(2), "is longer"),
+                (&config, &flipped, "does not match its digest"),
+                (&config, &flipped.repeat(2), "does not match its digest"),
                 (&config, &flipped[..1536], "has sent only"),
                 // Continues the wrong beginning.
-                (&config, &layer[..], "unexpected commit digest"),
+                (&config, &layer[..], "does not match its digest"),
+                (&config, &layer[..1536], "has sent only"),
             ] {
                 let reason = offer(&node, config, layer).await?;
                 ensure!(
                     reason.contains(expected)
+                        && !node.containerd.blob_file(&image.blobs[0]).exists()
                         && !ctr(&node.containerd, "snapshots ls")
                             .await?
                             .contains("Committed"),
@@ -616,7 +560,7 @@ fn neither_another_client_nor_a_lying_mirror_gets_a_snapshot_committed() {
                 offer(&node, &config, &layer).await?.is_empty(),
                 "the true layer is refused too"
             );
-            Ok(())
+            node.containerd.check_blobs(&image.blobs[..1])
         };
         tokio::select! {
             ended = node.containerd.pull(&reference) => bail!("{ended:?}"),

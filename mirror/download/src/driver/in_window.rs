@@ -110,7 +110,7 @@ impl DownloadDriver {
                 // The store offers the runtime's file from now on.
                 if store.size_of(&shared.digest).is_some() {
                     wanted.wanted_length = 0;
-                    if store.runtime_evidence().keeps_layers() {
+                    if store.runtime_evidence().will_keep(&shared.digest) {
                         actions.extend(self.state.apply(now, DownloadEvent::WindowSuperseded));
                     }
                 }

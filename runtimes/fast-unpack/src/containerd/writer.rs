@@ -3,7 +3,7 @@
 //! An unfinished blob is an *ingest*. It has one writer at a time, and stays as long as a lease holds it, so the next writer
 //! with the same reference continues where the last one has stopped.
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use tokio::sync::mpsc;
@@ -86,13 +86,34 @@ impl ContentWriter {
         self.confirm(MAX_UNCONFIRMED_WRITES).await.map_err(failed)
     }
 
-    /// Returns when containerd has written all that was sent.
-    pub(crate) async fn flush(&mut self) -> Result<()> {
+    /// Opens a further writer for the same reference.
+    pub(crate) fn open_again(
+        &self,
+        digest: Digest,
+        size: u64,
+    ) -> impl Future<Output = Result<OpenedIngest>> {
+        self.containerd
+            .open_ingest(self.reference.clone(), digest, size)
+    }
+
+    /// Proves that this writer has had the ingest's lock all the time.
+    pub(crate) async fn check_open(&mut self) -> Result<()> {
+        self.send(WriteAction::Stat, Bytes::new(), Labels::new())
+            .await;
         self.confirm(0).await.map_err(failed)
     }
 
-    /// containerd checks the size and the digest, and syncs the file. Wrong bytes are discarded.
-    pub(crate) async fn commit(&mut self, labels: Labels) -> Result<()> {
+    /// For a writer that has nothing on its way: returns when it has lost the lock. Safe to cancel.
+    pub(crate) async fn ended(&mut self) -> anyhow::Error {
+        match next_status(&mut self.responses).await {
+            Ok(_) => anyhow!("containerd has sent a response without a request"),
+            Err(status) => failed(status),
+        }
+    }
+
+    /// containerd checks the size and the digest of the bytes that it has got, and syncs the file. Wrong bytes are discarded.
+    /// Returns false if another writer has committed the blob first, which then lacks the labels.
+    pub(crate) async fn commit(&mut self, labels: Labels) -> Result<bool> {
         self.send(WriteAction::Commit, Bytes::new(), labels).await;
         let committed = self.confirm(0).await;
         if committed
@@ -101,7 +122,7 @@ impl ContentWriter {
         {
             self.discard().await?;
         }
-        unless(Code::AlreadyExists, committed).map(drop)
+        Ok(unless(Code::AlreadyExists, committed)?.is_some())
     }
 
     /// Unlocks the ingest. containerd would log an error if the call were merely dropped.

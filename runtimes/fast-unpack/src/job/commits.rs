@@ -18,11 +18,11 @@ use darner_service::fast_unpack::UnpackObstacle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ImageJob, POLL_INTERVAL, ReadyLayer};
+use super::{ImageJob, POLL_INTERVAL};
 use crate::containerd::{ActiveSnapshot, ContainerdClient, Labels, OpenedIngest};
 use crate::image::ImageLayer;
-use crate::later_copy::DeferredWriter;
 use crate::obstacle::Classify as _;
+use crate::pipeline::StagedLayer;
 
 /// How long containerd may take to begin a layer that no job claims.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ pub(super) struct PlannedLayer<'a> {
     /// Whether another job had claimed the layer when this one began.
     pub(super) is_of_other_job: bool,
     /// Closed if the job has no claim on the layer, or has stopped.
-    pub(super) staged: oneshot::Receiver<Result<ReadyLayer>>,
+    pub(super) staged: oneshot::Receiver<Result<StagedLayer>>,
 }
 
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(super) struct CommitQueue<'a> {
     /// Has the work lease.
     work: &'a ContainerdClient,
     /// Consecutive layers, the lowest first.
-    ready: VecDeque<(&'a ImageLayer, Arc<ReadyLayer>)>,
+    ready: VecDeque<(&'a ImageLayer, Arc<StagedLayer>)>,
 }
 
 impl<'a> CommitQueue<'a> {
@@ -104,8 +104,8 @@ impl<'a> CommitQueue<'a> {
     async fn await_staged(
         &mut self,
         layer: &ImageLayer,
-        mut staged: oneshot::Receiver<Result<ReadyLayer>>,
-    ) -> Result<Option<ReadyLayer>> {
+        mut staged: oneshot::Receiver<Result<StagedLayer>>,
+    ) -> Result<Option<StagedLayer>> {
         let job = self.job;
         loop {
             // A pull that needs any of these layers needs the lowest.
@@ -169,11 +169,11 @@ impl<'a> CommitQueue<'a> {
     async fn inherit(&mut self, mut lower: Vec<PathBuf>) -> Result<()> {
         for index in 0..self.ready.len() {
             let ((layer, staged), below) = (self.ready[index].clone(), lower.clone());
-            lower.insert(0, staged.files.directory().to_owned());
+            lower.insert(0, staged.directory().to_owned());
             let inherited = self
                 .job
                 .threads
-                .spawn_blocking(move || staged.files.inherit(&below))
+                .spawn_blocking(move || staged.inherit(&below))
                 .await;
             if let Err(error) = inherited.map_err(anyhow::Error::new).flatten() {
                 self.ready.truncate(index);
@@ -188,13 +188,12 @@ impl<'a> CommitQueue<'a> {
     async fn commit(
         &self,
         layer: &ImageLayer,
-        staged: Arc<ReadyLayer>,
+        staged: Arc<StagedLayer>,
         snapshot: ActiveSnapshot,
     ) -> Result<()> {
         let (job, syncs) = (self.job, self.job.node.settings.syncs);
-        let moved = staged.clone();
         job.threads
-            .spawn_blocking(move || moved.files.install(&snapshot.directory, syncs))
+            .spawn_blocking(move || staged.install(&snapshot.directory, syncs))
             .await??;
         // containerd forgets a snapshot before it deletes any file, so this proves that none is missing.
         ensure!(
@@ -208,11 +207,6 @@ impl<'a> CommitQueue<'a> {
                 layer.snapshot_labels(),
             )
             .await?;
-        let file = staged.compressed.as_ref().map(DeferredWriter::release);
-        job.uncopied.lock().extend(
-            file.filter(|_| layer.is_kept)
-                .map(|file| (layer.number, file)),
-        );
         job.progress.update(|it| it.committed_layers += 1);
         job.board
             .send_modify(|board| board.snapshot_exists(job.id, layer.chain_id));

@@ -1,5 +1,5 @@
 //! Seeded histories: a node pulls images with shared layers at once, while the registry pauses and processes are killed. Each
-//! runs with fast unpacking and without. The files must be equal, and the registry's bytes and the disk's peak nearly so.
+//! runs with fast unpacking and without. Each image must export, the files must be equal, and the registry's bytes and the disk's peak nearly so.
 //! `DARNER_HISTORY_SEED` selects one history.
 
 use std::cell::Cell;
@@ -107,18 +107,14 @@ impl History {
         upstream.throttle(Some(LINK_BYTES_PER_SECOND));
 
         let (root, peak) = (node.containerd.root().to_owned(), Cell::new(0));
-        let unpacker = Cell::new(node.unpacker.id());
         let measuring = async {
             loop {
-                peak.set(
-                    peak.get()
-                        .max(disk_usage(&root) + unnamed_bytes(unpacker.get())),
-                );
+                peak.set(peak.get().max(disk_usage(&root)));
                 sleep(Duration::from_millis(50)).await;
             }
         };
         let node = tokio::select! {
-            node = self.pull_all(scene, node, &upstream, &images, is_on, &unpacker) => node?,
+            node = self.pull_all(scene, node, &upstream, &images, is_on) => node?,
             never = measuring => never,
         };
         let mut outcome = HistoryOutcome {
@@ -127,6 +123,7 @@ impl History {
             disk_peak: peak.get().max(disk_usage(&root)),
         };
         for (_, image) in &images {
+            node.check_export(image).await?;
             let lines = pull_and_describe(&node.containerd, &image.reference(NAME)).await?;
             outcome.files.extend(
                 lines
@@ -148,7 +145,6 @@ impl History {
         upstream: &TestUpstream,
         images: &[(Duration, TestImage)],
         is_on: bool,
-        unpacker_id: &Cell<u32>,
     ) -> Result<UnpackingNode> {
         let (mut disturbances, mut rounds) = (self.disturbances.iter(), 0);
         let mut has_restarted = false;
@@ -177,9 +173,9 @@ impl History {
                             let content =
                                 containerd.root().join("io.containerd.content.v1.content");
                             wait::until_true("containerd to catch up", || {
-                                let lead = sent_bytes(upstream, images).0.saturating_sub(
-                                    disk_usage(&content) + unnamed_bytes(unpacker_id.get()),
-                                );
+                                let lead = sent_bytes(upstream, images)
+                                    .0
+                                    .saturating_sub(disk_usage(&content));
                                 !has_restarted || lead < MIB as u64
                             })
                             .await?;
@@ -200,7 +196,6 @@ impl History {
                                 containerd,
                             )
                             .await?;
-                            unpacker_id.set(unpacker.id());
                         }
                         Disturbance::UnpackerIsKilled => {}
                         Disturbance::ContainerdIsKilled => {
@@ -239,19 +234,6 @@ fn sent_bytes(upstream: &TestUpstream, images: &[(Duration, TestImage)]) -> (u64
         sent,
         sent as f64 / blobs.iter().map(|(_, size)| *size as f64).sum::<f64>(),
     )
-}
-
-/// The files in which the process keeps layers until containerd has its copies.
-fn unnamed_bytes(process: u32) -> u64 {
-    let descriptors = std::fs::read_dir(format!("/proc/{process}/fd"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let files = descriptors
-        .filter_map(|it| std::fs::metadata(it.path()).ok())
-        .filter(|it| it.is_file() && it.nlink() == 0);
-    let sizes = BTreeSet::from_iter(files.map(|it| (it.ino(), it.len())));
-    sizes.iter().map(|(_, size)| size).sum()
 }
 
 /// A file that moves during the walk counts once.
@@ -301,12 +283,9 @@ fn disturbed_pulls_give_the_same_files_and_cost_no_more_than_without_the_option(
         }) else {
             return;
         };
-        // One layer at a time is on the disk twice, while containerd gets its copy.
-        let layers = history.images.iter().flat_map(|(_, layers)| layers);
-        let copied = layers.map(|(_, size)| *size as u64).max().unwrap_or(0);
         let ratios = [
             on.registry_bytes as f64 / off.registry_bytes as f64,
-            on.disk_peak as f64 / (off.disk_peak + copied) as f64,
+            on.disk_peak as f64 / off.disk_peak as f64,
         ];
         println!(
             "{release:?}, seed {seed}: bytes and disk {ratios:.2?}, {:.2?}",

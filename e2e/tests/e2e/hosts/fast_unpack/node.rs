@@ -56,12 +56,16 @@ pub(super) fn socket(containerd: &Containerd) -> PathBuf {
     containerd.socket().with_file_name("unpack")
 }
 
-/// Ends containerd as a crash does.
-pub(super) async fn kill_containerd(containerd: &Containerd) -> Result<()> {
+pub(super) async fn containerd_process(containerd: &Containerd) -> Result<Pid> {
     let peer = UnixStream::connect(containerd.socket())
         .await?
         .peer_cred()?;
-    let process = peer.pid().and_then(Pid::from_raw).context("no process")?;
+    peer.pid().and_then(Pid::from_raw).context("no process")
+}
+
+/// Ends containerd as a crash does.
+pub(super) async fn kill_containerd(containerd: &Containerd) -> Result<()> {
+    let process = containerd_process(containerd).await?;
     Ok(kill_process(process, Signal::KILL)?)
 }
 
@@ -114,9 +118,17 @@ impl UnpackingNode {
     }
 
     pub(super) async fn restart_unpacker(&mut self, scene: &Scene) -> Result<()> {
-        self.unpacker =
-            start_unpacker(scene, "fast-unpack-again", &self.host, &self.containerd).await?;
+        self.unpacker.kill()?;
+        let name = format!("fast-unpack-after-{}", self.unpacker.id());
+        self.unpacker = start_unpacker(scene, &name, &self.host, &self.containerd).await?;
         Ok(())
+    }
+
+    pub(super) async fn restart_mirror(&mut self) -> Result<()> {
+        self.mirror.kill()?;
+        self.mirror.restart().await?;
+        self.containerd
+            .set_server(NAME, &self.mirror.url("registry")?)
     }
 
     pub(super) async fn restart_containerd(self) -> Result<Self> {
@@ -129,14 +141,23 @@ impl UnpackingNode {
 
     /// Changes the config file, which only `darner fast-unpack` reads again.
     pub(super) fn pretend_syncing(&self, syncs: bool) -> Result<()> {
+        self.configure(&format!(
+            "'io.containerd.service.v1.diff-service'.sync_fs = {syncs}"
+        ))
+    }
+
+    /// Replaces the table of a plugin in the config file.
+    pub(super) fn configure(&self, plugin: &str) -> Result<()> {
         let file = self.host.etc().join("config.toml");
         let mut settings: toml::Table = fs::read_to_string(&file)?.parse()?;
         let plugins = settings["plugins"].as_table_mut().context("no plugins")?;
-        plugins.extend(
-            format!("'io.containerd.service.v1.diff-service'.sync_fs = {syncs}")
-                .parse::<toml::Table>()?,
-        );
+        plugins.extend(plugin.parse::<toml::Table>()?);
         Ok(fs::write(file, settings.to_string())?)
+    }
+
+    pub(super) async fn check_export(&self, image: &TestImage) -> Result<()> {
+        let export = format!("images export /dev/null {}", image.reference(NAME));
+        ctr(&self.containerd, &export).await.map(drop)
     }
 
     pub(super) async fn pull(&self, image: &TestImage) -> Result<FastUnpack> {
