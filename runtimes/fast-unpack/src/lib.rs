@@ -20,6 +20,7 @@
 //!        |     '--> blob_writer     writes and commits it under containerd's lock
 //!        |            '--> content_files   its file in containerd's directory
 //!        '--> pipeline   three threads that inflate, hash and write
+//!              |--> gzip      inflates
 //!              |--> archive   reads a tar
 //!              |--> tree      writes its entries as containerd does for overlayfs
 //!              '--> erofs     writes them into one file, as `mkfs.erofs` does
@@ -40,6 +41,7 @@ mod chunks;
 mod containerd;
 mod content_files;
 mod erofs;
+mod gzip;
 mod image;
 mod job;
 mod node;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use flate2::bufread::MultiGzDecoder;
 use tokio::sync::mpsc::{self, Sender};
 use tokio_util::task::TaskTracker;
 
 use crate::chunks::{ChunkPool, ChunkReader};
 use crate::containerd::Snapshotter;
 use crate::erofs;
+use crate::gzip::GzipReader;
 use crate::image::ImageLayer;
 use crate::tree::{LayerPosition, LayerTree};
 use crate::watchdog::JobProgress;
@@ -149,7 +149,7 @@ fn decoder(mut source: CountedReader, may_be_compressed: bool) -> io::Result<Box
     let mut source = BufReader::with_capacity(CHUNK, io::Cursor::new(start).chain(source));
     Ok(match source.fill_buf()? {
         _ if !may_be_compressed => Box::new(source),
-        [0x1f, 0x8b, 0x08, ..] => Box::new(MultiGzDecoder::new(source)),
+        [0x1f, 0x8b, 0x08, ..] => Box::new(GzipReader::new(source)?),
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             Box::new(zstd::Decoder::with_buffer(source)?)
         }
