@@ -210,6 +210,23 @@ impl<'a> ImageMaker<'a> {
         self.tagged(tag, vec![manifest], blobs)
     }
 
+    /// Adds an index with a manifest for amd64 for each list of layers, as for several compressions of one image.
+    pub fn push_variants(&self, tag: &str, variants: &[&[GeneratedLayer]]) -> TestImage {
+        let (mut entries, mut manifests, mut blobs) = (Vec::new(), Vec::new(), Vec::new());
+        for layers in variants {
+            let (manifest, mut new) = self.platform("amd64", layers);
+            let mut entry = manifest.descriptor();
+            entry["platform"] = json!({"os": "linux", "architecture": "amd64"});
+            entries.push(entry);
+            manifests.push(manifest);
+            new.retain(|blob| !blobs.contains(blob));
+            blobs.extend(new);
+        }
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
+        manifests.insert(0, self.put(INDEX, INDEX, format!("{index:#}").as_bytes()));
+        self.tagged(tag, manifests, blobs)
+    }
+
     /// Adds an index of three platforms. Each has the first layer, and one of the others.
     fn push_index(&self, layers: &[GeneratedLayer]) -> TestImage {
         let (mut entries, mut manifests, mut blobs) = (Vec::new(), Vec::new(), Vec::new());

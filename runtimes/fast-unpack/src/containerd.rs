@@ -22,10 +22,11 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
+pub(crate) use leases::PullContent;
+pub(crate) use messages::ContentInfo;
 use messages::{
-    CommitRequest, ContentInfo, ContentList, FilesystemList, MountList, OneText, PluginList,
-    PrepareRequest, ReadResponse, RuntimeStatus, RuntimeStatusRequest, StatusResponse,
-    UpdateRequest,
+    CommitRequest, FilesystemList, InfoResponse, MountList, OneText, PluginList, PrepareRequest,
+    ReadResponse, RuntimeStatus, RuntimeStatusRequest, StatusResponse, UpdateRequest,
 };
 pub(crate) use writer::{ContentWriter, OpenedIngest};
 
@@ -115,16 +116,10 @@ impl ContainerdClient {
         self.call(CONTENT, "Update", request).await.map_err(failed)
     }
 
-    pub(crate) async fn list_content(&self, filter: String) -> Result<Vec<ContentInfo>> {
-        let pages = self
-            .open(CONTENT, "List", only(OneText { text: filter }))
-            .await
-            .map_err(failed)?;
-        pages
-            .map_ok(|page: ContentList| page.items)
-            .try_concat()
-            .await
-            .map_err(failed)
+    /// `None` if the namespace has no such blob.
+    pub(crate) async fn content_info(&self, digest: String) -> Result<Option<ContentInfo>> {
+        let found = self.call(CONTENT, "Info", OneText { text: digest }).await;
+        Ok(unless(Code::NotFound, found)?.map(|it: InfoResponse| it.info))
     }
 
     pub(crate) async fn read_content(&self, digest: Digest) -> Result<Chunks> {

@@ -1,17 +1,28 @@
 //! Finds the layers of the image that containerd is pulling. Only the config's bytes come from the mirror, and their digest
 //! must be the one that containerd is waiting for.
 
+mod variants;
+
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::oci::{MAX_MANIFEST, Platform};
 use futures_util::TryStreamExt as _;
+use futures_util::future::try_join_all;
 use serde::Deserialize;
+use tokio::time::{Instant, sleep};
 
-use crate::containerd::{ContainerdClient, Labels};
+use crate::containerd::{ContainerdClient, ContentInfo, Labels};
 
 /// The label of a compressed layer that has its diffID.
 pub(crate) const UNCOMPRESSED: &str = "containerd.io/uncompressed";
+/// How long another manifest of the same index is awaited. containerd fetches it beside the config.
+const VARIANT_TIMEOUT: Duration = Duration::from_secs(2);
+const VARIANT_INTERVAL: Duration = Duration::from_millis(20);
+/// Of a pull's lease. A pull has a few before its first layer, and Docker adds those of the image that it replaces.
+const MAX_LEASED_BLOBS: usize = 1000;
 /// overlayfs mounts no more.
 const MAX_LAYERS: usize = 500;
 /// containerd passes annotations with this prefix on to the snapshotter, as labels.
@@ -68,14 +79,26 @@ struct RootfsJson {
     diff_ids: Vec<Digest>,
 }
 
+async fn find_manifest(containerd: &ContainerdClient, config: Digest) -> Result<ContentInfo> {
+    let give_up_at = Instant::now() + VARIANT_TIMEOUT;
+    loop {
+        let pull = containerd.pull_content().await?;
+        let blobs = pull.blobs.iter().take(MAX_LEASED_BLOBS);
+        let stored = try_join_all(blobs.map(|it| containerd.content_info(it.clone()))).await?;
+        let stored = Vec::from_iter(stored.into_iter().flatten());
+        let choice = variants::choose(config, &pull, &stored)
+            .context("containerd's pull has no manifest with this config")?;
+        if !choice.may_change || Instant::now() >= give_up_at {
+            return Ok(choice.manifest.clone());
+        }
+        sleep(VARIANT_INTERVAL).await;
+    }
+}
+
 impl PulledImage {
+    /// `containerd` has the lease of the pull.
     pub(crate) async fn find(containerd: &ContainerdClient, config: &[u8]) -> Result<Self> {
-        let digest = Digest::sha256(config);
-        // containerd labels a manifest with its children before it fetches them.
-        let filter = format!("labels.\"containerd.io/gc.ref.content.config\"==\"{digest}\"");
-        let [found] = &containerd.list_content(filter).await?[..] else {
-            bail!("containerd has several manifests with this config, or none");
-        };
+        let found = find_manifest(containerd, Digest::sha256(config)).await?;
         ensure!(
             found.size <= MAX_MANIFEST as u64,
             "the manifest is too large"

@@ -220,7 +220,7 @@ impl UnpackServer {
                 return Err(error.classify(UnpackObstacle::Cpu));
             }
             let (node, pull, board) = self.find_pull(Digest::sha256(config)).await?;
-            let image = PulledImage::find(&node.containerd, config).await;
+            let image = PulledImage::find(&pull, config).await;
             Ok((
                 node,
                 pull,

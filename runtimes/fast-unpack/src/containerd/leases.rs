@@ -25,6 +25,13 @@ const OF_BUILDKIT: &str = "buildkit/lease.temporary";
 /// Only so many of the newest leases are read.
 const MAX_PULLS: usize = 64;
 
+/// The digests in a pull's lease.
+#[derive(Debug, Default)]
+pub(crate) struct PullContent {
+    pub(crate) blobs: Vec<String>,
+    pub(crate) arriving_manifests: Vec<String>,
+}
+
 impl ContainerdClient {
     /// Returns a client that works under a new lease.
     pub(crate) async fn create_lease(&self, id: String, lifetime: Duration) -> Result<Self> {
@@ -65,6 +72,21 @@ impl ContainerdClient {
         Ok(None)
     }
 
+    /// What the client's lease holds in the content store.
+    pub(crate) async fn pull_content(&self) -> Result<PullContent> {
+        let mut content = PullContent::default();
+        for Resource { id, kind } in self.resources(self.lease_id()?).await? {
+            if kind == "content" {
+                content.blobs.push(id);
+            } else if let Some(name) = id.strip_prefix("manifest-") {
+                // The name from an annotation may come first.
+                let digest = name.rsplit('@').take(1).map(str::to_owned);
+                content.arriving_manifests.extend(digest);
+            }
+        }
+        Ok(content)
+    }
+
     /// The chain IDs of the layers that containerd is unpacking, or downloading in order to unpack them next. Only pulls that
     /// have begun after `since` count.
     pub(crate) async fn extractions(&self, since: SystemTime) -> Result<HashSet<Digest>> {
@@ -87,12 +109,7 @@ impl ContainerdClient {
     /// Adds a snapshot, which need not exist yet, to the client's lease.
     pub(crate) async fn keep_snapshot(&self, chain_id: Digest) -> Result<()> {
         let request = AddResourceRequest {
-            lease: self
-                .lease
-                .as_ref()
-                .context("the client has no lease")?
-                .to_str()?
-                .to_owned(),
+            lease: self.lease_id()?.to_owned(),
             resource: Resource {
                 id: chain_id.to_string(),
                 kind: format!("snapshots/{}", self.snapshotter.name()),
@@ -103,7 +120,12 @@ impl ContainerdClient {
             .map_err(failed)
     }
 
-    pub(crate) fn with_lease(&self, id: &str) -> Result<Self> {
+    fn lease_id(&self) -> Result<&str> {
+        let lease = self.lease.as_ref().context("the client has no lease")?;
+        Ok(lease.to_str()?)
+    }
+
+    fn with_lease(&self, id: &str) -> Result<Self> {
         Ok(Self {
             lease: Some(id.parse()?),
             ..self.clone()

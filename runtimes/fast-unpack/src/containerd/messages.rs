@@ -74,7 +74,7 @@ pub(super) struct DeleteLeaseRequest {
     pub(super) sync: bool,
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub(crate) struct ContentInfo {
     #[prost(string, tag = "1")]
     pub(crate) digest: String,
@@ -85,9 +85,9 @@ pub(crate) struct ContentInfo {
 }
 
 #[derive(Message)]
-pub(super) struct ContentList {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) items: Vec<ContentInfo>,
+pub(super) struct InfoResponse {
+    #[prost(message, required, tag = "1")]
+    pub(super) info: ContentInfo,
 }
 
 #[derive(Message)]

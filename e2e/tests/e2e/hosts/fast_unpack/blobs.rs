@@ -1,14 +1,18 @@
 //! containerd has an image's compressed layers when the pull ends, whichever way they take.
 
 use std::fs;
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use darner_e2e::clients::system::{Release, has_overlay};
 use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
-use darner_e2e::{process, wait};
-use darner_mock::RegistryContent;
+use darner_e2e::{process, scene, wait};
+use darner_mock::{InjectedFault, InjectionRule, RegistryContent};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -200,6 +204,38 @@ fn an_image_can_be_exported_after_a_kill_at_any_moment_and_another_pull() {
                 node.containerd.check_blobs(&image.blobs)?;
                 node.check_export(&image).await?;
             }
+        }
+        Ok(())
+    });
+}
+
+/// From 2.1, containerd fetches both manifests.
+#[test]
+#[ignore = "./test extended: needs root and a container runtime"]
+fn an_index_with_gzip_and_zstd_is_unpacked_from_its_first_manifest() {
+    scene::run("unpack_variants", async |scene| {
+        if !has_overlay(&scene.make_directory("overlay")?).await? {
+            darner_mock::report_skipped("overlayfs");
+            return Ok(());
+        }
+        let content = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &content).await?;
+        let node = UnpackingNode::start(scene, &upstream, Release::Forky, "").await?;
+        for (tag, empty_blocks) in [("together", 2), ("first-is-late", 3)] {
+            let (tar, mut gzip) = (vec![0; empty_blocks * 512], Vec::new());
+            GzEncoder::new(&mut gzip, Compression::fast()).write_all(&tar)?;
+            let [gzip, zstd] = [gzip, zstd::encode_all(&tar[..], 1)?]
+                .map(|packed| [GeneratedLayer::compressed(&tar, packed)]);
+            let image = ImageMaker::new(&content, "test/app").push_variants(tag, &[&gzip, &zstd]);
+            if tag == "first-is-late" {
+                upstream.rule(InjectionRule::new(
+                    image.own_manifest()?.digest.to_string(),
+                    InjectedFault::Late(1),
+                ));
+            }
+            check(node.pull(&image).await?, 1, "")?;
+            check_labels(&node, &image).await?;
+            node.check_export(&image).await?;
         }
         Ok(())
     });
