@@ -25,8 +25,9 @@ use tonic_prost::ProstCodec;
 pub(crate) use leases::PullContent;
 pub(crate) use messages::ContentInfo;
 use messages::{
-    CommitRequest, FilesystemList, InfoResponse, MountList, OneText, PluginList, PrepareRequest,
-    ReadResponse, RuntimeStatus, RuntimeStatusRequest, StatusResponse, UpdateRequest,
+    CommitRequest, FilesystemList, InfoResponse, MountList, OneText, Plugin, PluginList,
+    PrepareRequest, ReadResponse, RuntimeStatus, RuntimeStatusRequest, StatusResponse,
+    UpdateRequest,
 };
 pub(crate) use writer::{ContentWriter, OpenedIngest};
 
@@ -169,23 +170,28 @@ impl ContainerdClient {
         .transpose()
     }
 
+    /// A snapshot that was prepared without its `parent` needs [`Self::can_rebase`]. Returns false if `chain_id` exists already.
     pub(crate) async fn commit_snapshot(
         &self,
         key: String,
-        chain_id: Digest,
+        (chain_id, parent): (Digest, Option<Digest>),
         labels: Labels,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let request = CommitRequest {
             snapshotter: self.snapshotter.name().to_owned(),
             name: chain_id.to_string(),
             key,
             labels,
+            parent: parent.map(|it| it.to_string()).unwrap_or_default(),
         };
-        unless::<()>(
-            Code::AlreadyExists,
-            self.call(SNAPSHOTS, "Commit", request).await,
-        )
-        .map(drop)
+        let committed = self.call(SNAPSHOTS, "Commit", request).await;
+        Ok(unless::<()>(Code::AlreadyExists, committed)?.is_some())
+    }
+
+    /// Whether the snapshotter accepts a snapshot's parent at its commit.
+    pub(crate) async fn can_rebase(&self) -> Result<bool> {
+        let plugin = self.plugin("snapshotter", self.snapshotter.name()).await?;
+        Ok(plugin.is_some_and(|it| it.capabilities.iter().any(|it| it == "rebase")))
     }
 
     pub(crate) async fn version(&self) -> Result<String> {
@@ -220,6 +226,11 @@ impl ContainerdClient {
 
     /// A value that one of containerd's plugins publishes.
     async fn exported(&self, kind: &str, id: &str, key: &str) -> Result<Option<String>> {
+        let plugin = self.plugin(kind, id).await?;
+        Ok(plugin.and_then(|mut it| it.exports.remove(key)))
+    }
+
+    async fn plugin(&self, kind: &str, id: &str) -> Result<Option<Plugin>> {
         let text = format!("type==io.containerd.{kind}.v1,id=={id}");
         let found: PluginList = self
             .call(
@@ -229,8 +240,7 @@ impl ContainerdClient {
             )
             .await
             .map_err(failed)?;
-        let mut plugins = found.plugins.into_iter();
-        Ok(plugins.find_map(|mut it| it.exports.remove(key)))
+        Ok(found.plugins.into_iter().next())
     }
 
     /// The running CRI plugin's config as JSON. From containerd 2.0 it lacks the settings for images.

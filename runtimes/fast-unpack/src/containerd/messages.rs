@@ -122,6 +122,8 @@ pub(super) struct PluginList {
 pub(super) struct Plugin {
     #[prost(btree_map = "string, string", tag = "5")]
     pub(super) exports: Labels,
+    #[prost(string, repeated, tag = "6")]
+    pub(super) capabilities: Vec<String>,
 }
 
 #[derive(Message)]
@@ -178,6 +180,9 @@ pub(super) struct CommitRequest {
     pub(super) key: String,
     #[prost(btree_map = "string, string", tag = "4")]
     pub(super) labels: Labels,
+    /// From containerd 2.2.
+    #[prost(string, tag = "5")]
+    pub(super) parent: String,
 }
 
 #[derive(Message)]

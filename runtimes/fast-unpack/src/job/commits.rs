@@ -1,5 +1,8 @@
 //! Commits a job's layers from the bottom up, and waits for those that another job or containerd unpacks.
 //!
+//! Preparing a snapshot takes three of the five transactions that containerd needs for a layer. So the queue prepares snapshots while
+//! their layers unpack: the lowest, and from containerd 2.2 all, since they can get their parents at the commit.
+//!
 //! containerd's database survives a power cut, so a committed snapshot must not lack its files afterwards. Syncing the file
 //! system also writes out what all containers have written. So where the node may need it, the layers are collected and synced
 //! once, or earlier if another pull waits for one of them.
@@ -7,13 +10,14 @@
 //! containerd before 2.2 does not sync the name of a blob, and relies on the sync after the layers for that of the config. Here
 //! it gets the config last, so the job stores the config itself before it syncs.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use darner_proto::digest::Digest;
 use darner_service::fast_unpack::UnpackObstacle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -46,6 +50,17 @@ pub(super) struct CommitQueue<'a> {
     work: &'a ContainerdClient,
     /// Consecutive layers, the lowest first.
     ready: VecDeque<(&'a ImageLayer, Arc<StagedLayer>)>,
+    /// By the numbers of their layers.
+    prepared_ahead: HashMap<usize, PreparedSnapshot>,
+    /// The snapshot that this queue has committed last, and the directories of its layers, the nearest first.
+    top: Option<(Digest, Vec<PathBuf>)>,
+}
+
+#[derive(Debug)]
+struct PreparedSnapshot {
+    key: String,
+    parent: Option<Digest>,
+    active: ActiveSnapshot,
 }
 
 impl<'a> CommitQueue<'a> {
@@ -54,6 +69,8 @@ impl<'a> CommitQueue<'a> {
             job,
             work,
             ready: VecDeque::new(),
+            prepared_ahead: HashMap::new(),
+            top: None,
         }
     }
 
@@ -63,6 +80,7 @@ impl<'a> CommitQueue<'a> {
         completes_image: bool,
     ) -> Result<()> {
         let job = self.job;
+        self.prepare_ahead(&planned).await?;
         while let Some(PlannedLayer {
             layer,
             staged,
@@ -130,7 +148,7 @@ impl<'a> CommitQueue<'a> {
         let Some(first) = self.prepare_lowest().await? else {
             return Ok(());
         };
-        let refusal = self.inherit(first.lower.clone()).await;
+        let refusal = self.inherit(first.active.lower.clone()).await;
         if job.node.settings.syncs && !self.ready.is_empty() {
             self.sync().await?;
         }
@@ -146,14 +164,57 @@ impl<'a> CommitQueue<'a> {
         refusal
     }
 
+    async fn prepare_ahead(&mut self, planned: &VecDeque<PlannedLayer<'a>>) -> Result<()> {
+        let (job, can_rebase) = (self.job, self.work.can_rebase().await?);
+        for (index, PlannedLayer { layer, .. }) in planned.iter().enumerate() {
+            if (index == 0 || can_rebase) && job.board.borrow().has_claim(job.id, layer.chain_id) {
+                let key = job.key(format_args!("ahead{}", layer.number));
+                let prepared = self.prepare(layer, key, layer.parent.filter(|_| index == 0));
+                let prepared = prepared.await?.map(|it| (layer.number, it));
+                self.prepared_ahead.extend(prepared);
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if containerd has committed the layer.
+    async fn prepare(
+        &self,
+        layer: &ImageLayer,
+        key: String,
+        parent: Option<Digest>,
+    ) -> Result<Option<PreparedSnapshot>> {
+        let active = self
+            .work
+            .prepare_snapshot(key.clone(), parent, layer.snapshot_labels())
+            .await?;
+        Ok(active.map(|active| PreparedSnapshot {
+            key,
+            parent,
+            active,
+        }))
+    }
+
+    /// A snapshot without its parent serves only if the queue knows the directories below it.
+    fn take_prepared(&mut self, layer: &ImageLayer) -> Option<PreparedSnapshot> {
+        let mut prepared = self.prepared_ahead.remove(&layer.number)?;
+        if prepared.parent != layer.parent {
+            (_, prepared.active.lower) = self.top.take_if(|it| Some(it.0) == layer.parent)?;
+        }
+        Some(prepared)
+    }
+
     /// Drops the ready layers that containerd has committed in the meantime.
-    async fn prepare_lowest(&mut self) -> Result<Option<ActiveSnapshot>> {
+    async fn prepare_lowest(&mut self) -> Result<Option<PreparedSnapshot>> {
         let job = self.job;
         while let Some(&(layer, _)) = self.ready.front() {
-            let prepared = self
-                .work
-                .prepare_snapshot(job.key(layer.number), layer.parent, layer.snapshot_labels())
-                .await?;
+            let prepared = match self.take_prepared(layer) {
+                None => {
+                    self.prepare(layer, job.key(layer.number), layer.parent)
+                        .await?
+                }
+                ahead => ahead,
+            };
             if prepared.is_some() {
                 return Ok(prepared);
             }
@@ -186,28 +247,33 @@ impl<'a> CommitQueue<'a> {
     }
 
     async fn commit(
-        &self,
+        &mut self,
         layer: &ImageLayer,
         staged: Arc<StagedLayer>,
-        snapshot: ActiveSnapshot,
+        snapshot: PreparedSnapshot,
     ) -> Result<()> {
         let (job, syncs) = (self.job, self.job.node.settings.syncs);
+        let ActiveSnapshot {
+            directory,
+            mut lower,
+        } = snapshot.active;
+        lower.insert(0, directory.clone());
         job.threads
-            .spawn_blocking(move || staged.install(&snapshot.directory, syncs))
+            .spawn_blocking(move || staged.install(&directory, syncs))
             .await??;
         // containerd forgets a snapshot before it deletes any file, so this proves that none is missing.
         ensure!(
             self.work.has_snapshot(job.key("staging")).await?,
             "the staging snapshot was removed"
         );
-        job.pull
-            .commit_snapshot(
-                job.key(layer.number),
-                layer.chain_id,
-                layer.snapshot_labels(),
-            )
-            .await?;
-        job.progress.update(|it| it.committed_layers += 1);
+        let names = (layer.chain_id, layer.parent);
+        let committed = job
+            .pull
+            .commit_snapshot(snapshot.key, names, layer.snapshot_labels());
+        if committed.await? {
+            job.progress.update(|it| it.committed_layers += 1);
+            self.top = Some((layer.chain_id, lower));
+        }
         job.board
             .send_modify(|board| board.snapshot_exists(job.id, layer.chain_id));
         Ok(())
