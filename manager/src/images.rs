@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::holdings::{HoldingsReply, HoldingsReport};
+use darner_proto::pulls::PullRecord;
+use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
@@ -19,6 +21,8 @@ mod digest_prefix;
 mod evidence;
 mod id_set;
 pub mod outage;
+mod privacy;
+mod privacy_rows;
 pub(crate) mod rollout;
 mod shared_entries;
 
@@ -43,7 +47,15 @@ pub struct ImageCatalogHandle {
 
 impl ImageCatalogHandle {
     pub fn report(&self, key: &MemberKey, report: HoldingsReport) -> HoldingsReply {
-        self.catalog.lock().apply(key, report)
+        let mut catalog = self.catalog.lock();
+        catalog.privacy.add_holdings(&report, now_ms());
+        catalog.apply(key, report)
+    }
+
+    /// Notes the repositories that these pulls have found private.
+    pub(crate) fn report_pulls(&self, ended: &[PullRecord]) {
+        let privacy = &mut self.catalog.lock().privacy;
+        ended.iter().for_each(|it| privacy.add_pull(it, now_ms()));
     }
 
     /// The sequence number of a node's last report.

@@ -88,7 +88,7 @@ impl ManagerService {
         reports: PullReportQueue,
     ) {
         let api = self.api.clone();
-        let sites = api.sites.clone();
+        let (sites, images) = (api.sites.clone(), api.images.clone());
         let authority = AuthorityServer::new(authority::rpc::AuthorityService {
             authority: api.authority.clone(),
             members: api.members.clone(),
@@ -96,7 +96,14 @@ impl ManagerService {
         let routes = Routes::new(ManagerServer::new(self).max_decoding_message_size(MAX_MESSAGE))
             .add_service(authority.max_decoding_message_size(MAX_MESSAGE))
             .add_service(catalog::CatalogService(api.clone()).into_server())
-            .add_service(pulls::PullsService { reports, sites }.into_server());
+            .add_service(
+                pulls::PullsService {
+                    reports,
+                    sites,
+                    images,
+                }
+                .into_server(),
+            );
         let policy = AcceptPolicy {
             identity,
             callers: AcceptedCallers::Joining,

@@ -171,6 +171,8 @@ impl ManagerInstance {
                 seal(manager)?,
                 shutdown.clone(),
             );
+            let privacy = served.images.load_privacy(&database).await;
+            privacy.map_err(ManagerStartError::Database)?;
             let clusters = served.clusters.reload().await;
             clusters.map_err(ManagerStartError::Clusters)?;
             let configured =
@@ -305,6 +307,8 @@ impl ManagerInstance {
             shutdown.spawn(file.run(shutdown.clone()));
         }
         shutdown.spawn(served.images.clone().run(members.clone(), shutdown.clone()));
+        let (images, database) = (served.images.clone(), served.database.clone());
+        shutdown.spawn(images.sync_privacy(database, shutdown.clone()));
         shutdown.spawn(served.removals.clone().run(shutdown.clone()));
         shutdown.spawn(self.pulls_writer.run(served_all.clone()));
         shutdown.spawn(

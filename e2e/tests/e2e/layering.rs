@@ -58,6 +58,7 @@ const OWNERS: [(&str, &[&str]); 8] = [
         &[
             "manager/src/database",
             "manager/src/users",
+            "manager/src/images/privacy_rows",
             "manager/src/imports",
             "manager/src/jobs",
             "manager/src/removals",

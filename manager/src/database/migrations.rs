@@ -17,6 +17,7 @@ macro_rules! embedded {
             2 "0002_unpacking",
             3 "0003_rules_without_passwords",
             4 "0004_traffic",
+            5 "0005_privacy",
         ))
     };
     ($directory:literal) => {

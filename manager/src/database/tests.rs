@@ -373,6 +373,7 @@ async fn a_database_of_0_4_0_gets_the_additions_and_can_be_rolled_back() {
             "DROP TABLE traffic_total",
             "DROP TABLE traffic_start",
             "DROP TABLE interrupted_pull",
+            "DROP TABLE repository_privacy",
             "DROP TABLE _darner_additions",
         ] {
             sqlx::query(sql).execute(&mut *tx).await.unwrap();

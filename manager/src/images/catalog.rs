@@ -17,6 +17,7 @@ use darner_proto::name::{Repository, Tag};
 use super::id_set::IdSet;
 use super::outage::KeptReport;
 use super::outage::received::ReceivedOutageReport;
+use super::privacy::RepositoryPrivacy;
 use super::shared_entries::{KeptRuntimeImages, SharedEntries};
 use crate::membership::MemberKey;
 
@@ -44,6 +45,7 @@ pub struct Catalog {
     pub(super) nodes: HashMap<NodeId, CatalogNode>,
     /// The last reports for the forecast of the nodes that are away or down.
     absent: HashMap<MemberKey, Arc<KeptReport>>,
+    pub(super) privacy: RepositoryPrivacy,
     shared: SharedEntries,
     last_image: ImageId,
     last_node: NodeId,

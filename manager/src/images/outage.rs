@@ -86,11 +86,20 @@ struct NameForecast {
 }
 
 pub fn forecast(question: &ForecastQuestion) -> OutageForecast {
+    forecast_without(question, &|_| false)
+}
+
+/// Leaves out the repositories that the user must not see.
+pub(crate) fn forecast_without(
+    question: &ForecastQuestion,
+    is_hidden: &dyn Fn(&Repository) -> bool,
+) -> OutageForecast {
     let wanted = question.name.as_deref();
     let mut names = forecast_names(question);
     names.retain(|it| {
         (!it.is_private || question.visibility == Visibility::All)
             && wanted.is_none_or(|wanted| it.is_named(wanted))
+            && !it.repository.as_ref().is_some_and(is_hidden)
     });
     let unreported = question.nodes.iter().filter(|it| !it.has_reported_all());
     let unreported = Vec::from_iter(unreported.map(|it| it.key.id.as_str()));

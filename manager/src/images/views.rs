@@ -99,13 +99,19 @@ pub struct CatalogHolderView {
     pub blob_mask: Vec<bool>,
 }
 
-impl Visibility {
-    fn includes(self, image: &CatalogImage) -> bool {
-        self == Self::All || !image.key.private
-    }
-}
-
 impl Catalog {
+    fn shows(&self, visibility: Visibility, image: &CatalogImage) -> bool {
+        let is_hidden = |repository| self.hides(visibility, repository);
+        visibility == Visibility::All
+            || !image.key.private && (image.names.is_empty() || !image.names.keys().all(is_hidden))
+    }
+
+    fn shows_in(&self, visibility: Visibility, image: &CatalogImage, name: &Repository) -> bool {
+        image.names.contains_key(name)
+            && (visibility == Visibility::All || !image.key.private)
+            && !self.hides(visibility, name)
+    }
+
     /// Lists at most `limit` images that match `filter`, by name, starting behind `after`.
     pub fn list(
         &self,
@@ -129,7 +135,7 @@ impl Catalog {
             let image = self
                 .images
                 .get(id)
-                .filter(|image| visibility.includes(image))?;
+                .filter(|image| self.shows_in(visibility, image, repository))?;
             let tags = self.tags_of(image, repository);
             let is_named = filter.name.as_ref().is_none_or(|part| {
                 contains(repository, &tags, part)
@@ -158,9 +164,10 @@ impl Catalog {
         visibility: Visibility,
         repository: &'a Repository,
     ) -> impl Iterator<Item = Digest> + 'a {
-        let images = self.images.values().filter(move |image| {
-            visibility.includes(image) && image.names.contains_key(repository)
-        });
+        let images = self
+            .images
+            .values()
+            .filter(move |image| self.shows_in(visibility, image, repository));
         images.flat_map(|image| image.indexes.iter().copied().chain([image.key.digest]))
     }
 
@@ -177,7 +184,7 @@ impl Catalog {
     ) -> bool {
         self.images
             .values()
-            .filter(|image| visibility.includes(image))
+            .filter(|image| self.shows_in(visibility, image, repository))
             .filter_map(|image| image.names.get(repository)?.get(tag))
             .any(|target| !self.is_current(repository, tag, target))
     }
@@ -189,7 +196,8 @@ impl Catalog {
             return None;
         }
         let names = images.iter().flat_map(|image| {
-            image.names.keys().map(|repository| CatalogNameView {
+            let names = image.names.keys().filter(|it| !self.hides(visibility, it));
+            names.map(|repository| CatalogNameView {
                 repository: repository.clone(),
                 tags: self.tags_of(image, repository),
                 private: image.key.private,
@@ -226,7 +234,7 @@ impl Catalog {
     ) -> HashMap<Digest, HashSet<NodeId>> {
         let mut copies =
             HashMap::<_, HashSet<_>>::from_iter(blobs.iter().map(|it| (it.digest, HashSet::new())));
-        for image in self.images.values().filter(|it| visibility.includes(it)) {
+        for image in self.images.values().filter(|it| self.shows(visibility, it)) {
             for (at, blob) in image.facts.iter().flat_map(|it| &it.blobs).enumerate() {
                 if let Some(nodes) = copies.get_mut(&blob.digest) {
                     nodes.extend(image.holders().iter().filter(|id| image.has_blob(**id, at)));
@@ -246,7 +254,7 @@ impl Catalog {
     pub fn of_index(&self, visibility: Visibility, index: &Digest) -> Vec<CatalogImageView> {
         let images = self.images.values();
         let listed =
-            images.filter(|image| visibility.includes(image) && image.indexes.contains(index));
+            images.filter(|image| image.indexes.contains(index) && self.shows(visibility, image));
         let digests: BTreeSet<_> = listed.map(|image| image.key.digest).collect();
         let seen = digests.iter().map(|digest| self.image(visibility, digest));
         seen.flatten().collect()
@@ -276,12 +284,9 @@ impl Catalog {
         holders.into_values().collect()
     }
 
-    /// Records from the time when a repository was public still have its name. Once nodes hold only private images of it,
-    /// viewers get none of those records.
+    /// Whether the user must not see the name, even in records and images from the time when it was public.
     pub fn hides(&self, visibility: Visibility, repository: &Repository) -> bool {
-        visibility == Visibility::Public
-            && self.images_of(repository).next().is_some()
-            && !self.is_public(repository, None)
+        visibility == Visibility::Public && self.privacy.is_private(repository)
     }
 
     /// The same for a name as a record has it, with or without a tag or digest.
@@ -292,7 +297,8 @@ impl Catalog {
 
     /// Whether a node holds a public image of this repository, and if `reference` is given, with that tag or digest.
     pub fn is_public(&self, repository: &Repository, reference: Option<&Reference>) -> bool {
-        let mut public = self.images_of(repository).filter(|it| !it.key.private);
+        let is_shown = |it: &&CatalogImage| self.shows_in(Visibility::Public, it, repository);
+        let mut public = self.images_of(repository).filter(is_shown);
         public.any(|image| match reference {
             Some(Reference::Tag(tag)) => image
                 .names
@@ -354,9 +360,14 @@ impl Catalog {
     }
 
     /// For each blob, the name of a public image that has it. One that some nodes hold only in part goes first.
-    pub fn names_of_blobs(&self, blobs: &BTreeSet<Digest>) -> HashMap<Digest, String> {
+    pub fn names_of_blobs(
+        &self,
+        visibility: Visibility,
+        blobs: &BTreeSet<Digest>,
+    ) -> HashMap<Digest, String> {
         let mut found = HashMap::new();
         let public = self.by_name.iter().filter(|((_, key), _)| !key.private);
+        let public = public.filter(|((repository, _), _)| !self.hides(visibility, repository));
         for (repository, image) in
             public.filter_map(|((repository, _), id)| Some((repository, self.images.get(id)?)))
         {
@@ -385,7 +396,9 @@ impl Catalog {
         });
         let ids = keys.iter().filter_map(|key| self.ids.get(key));
         let images = ids.filter_map(|id| self.images.get(id));
-        images.filter(|image| visibility.includes(image)).collect()
+        images
+            .filter(|image| self.shows(visibility, image))
+            .collect()
     }
 
     fn tags_of(&self, image: &CatalogImage, repository: &Repository) -> Vec<String> {

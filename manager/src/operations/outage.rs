@@ -17,7 +17,7 @@ use super::images::{MAX_NAME, visibility_of, wait_for_reports};
 use super::problem::Problem;
 use super::roles::Viewer;
 use crate::images::Visibility;
-use crate::images::outage::{BypassedImage, ForecastNode, ForecastQuestion, forecast};
+use crate::images::outage::{BypassedImage, ForecastNode, ForecastQuestion, forecast_without};
 use crate::membership::MemberKey;
 
 const BYPASSED_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
@@ -86,7 +86,13 @@ pub(crate) async fn of_reported(
         mirror_image: api.mirror_image.clone(),
         now_ms: now_ms(),
     };
-    let computed = tokio::task::spawn_blocking(move || forecast(&question)).await;
+    let images = api.images.clone();
+    let computed = tokio::task::spawn_blocking(move || {
+        forecast_without(&question, &|repository| {
+            images.with_state(|it| it.hides(question.visibility, repository))
+        })
+    });
+    let computed = computed.await;
     computed.map_err(|_| Problem::unavailable("the forecast has failed; see the manager's log"))
 }
 

@@ -95,7 +95,7 @@ fn add_images(api: &Api, visibility: Visibility, tasks: &mut [TaskSummary]) {
         .collect();
     let mut names = api
         .images
-        .with_state(|catalog| catalog.names_of_blobs(&blobs));
+        .with_state(|catalog| catalog.names_of_blobs(visibility, &blobs));
     for task in tasks {
         api.images.with_state(|catalog| {
             task.sources

@@ -59,7 +59,7 @@ pub(crate) fn record(id: u64, repository: &str) -> PullRecord {
 }
 
 /// A mirror's report of ended pulls, with their traffic, and their images on its disk.
-fn report(node: &str, sequence: u64, ended: Vec<PullRecord>) -> MemberReport {
+pub(crate) fn report(node: &str, sequence: u64, ended: Vec<PullRecord>) -> MemberReport {
     let traffic = ended.iter().map(|record| TrafficTotal {
         hour: record.started_ms / HOUR_MS,
         repository: Some(record.repository.clone()),
@@ -645,5 +645,55 @@ async fn a_database_from_before_pulls_keeps_its_rows_and_takes_reports() {
             .await
             .unwrap();
         assert_eq!(savings(&history).await.total.pulls, 1);
+    }
+}
+
+#[tokio::test]
+async fn a_repository_that_turned_private_under_0_7_0_is_hidden_after_the_upgrade() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let pull = |id, name, private, hours_ago: u64| PullRecord {
+            private,
+            started_ms: now_ms() - hours_ago * HOUR_MS,
+            ..record(id, name)
+        };
+        let pulls = vec![
+            pull(1, "r.test/closed", false, 3),
+            pull(2, "r.test/closed", true, 2),
+            pull(3, "r.test/opened", true, 3),
+            pull(4, "r.test/opened", false, 2),
+        ];
+        let (mut writer, _) = manager(&database);
+        writer
+            .store(&[report("a", 1, pulls)], now_ms())
+            .await
+            .unwrap();
+        let mut tx = database.begin().await.unwrap();
+        for sql in [
+            "DROP TABLE repository_privacy",
+            "DELETE FROM _darner_additions WHERE version = 5",
+        ] {
+            tx.run(sqlx::query(sql)).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        database.close().await;
+
+        let database = test_db.open().await;
+        let shown = async || {
+            let images = ImageCatalogHandle::default();
+            images.load_privacy(&database).await.unwrap();
+            let (history, all) = (
+                PullHistory::new(database.clone(), images),
+                PullFilter::default(),
+            );
+            ids(&history.list(Visibility::Public, &all, 9).await.unwrap())
+        };
+        assert_eq!(shown().await, [4]);
+
+        // Another manager knows no row yet. Its finding is merged with the stored one.
+        let other = ImageCatalogHandle::default();
+        other.report_pulls(&[pull(5, "r.test/opened", true, 1)]);
+        other.save_privacy(&database).await.unwrap();
+        assert!(shown().await.is_empty());
     }
 }

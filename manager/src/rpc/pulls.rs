@@ -1,6 +1,6 @@
 //! The gRPC service for reports of pulls (`pulls.proto`): checks and limits them.
 
-use darner_proto::pulls::MAX_REPORT;
+use darner_proto::pulls::{MAX_REPORT, PullsReport};
 use darner_proto::wire;
 use darner_proto::wire::pulls_server::{Pulls, PullsServer};
 use darner_service::clock::now_ms;
@@ -8,6 +8,7 @@ use darner_service::identity::PeerCaller;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
+use crate::images::ImageCatalogHandle;
 use crate::pulls::writer::PullReportQueue;
 use crate::sites::ReportedSites;
 
@@ -15,6 +16,7 @@ use crate::sites::ReportedSites;
 pub(super) struct PullsService {
     pub(super) reports: PullReportQueue,
     pub(super) sites: ReportedSites,
+    pub(super) images: ImageCatalogHandle,
 }
 
 impl PullsService {
@@ -35,7 +37,9 @@ impl Pulls for PullsService {
         let key = super::node_key(&caller, &request.id, request.role())?;
         self.sites.report(&key.id, &request.sites, now_ms());
         let bytes = request.encoded_len();
-        match self.reports.submit((key, request.into()), bytes).await {
+        let report = PullsReport::from(request);
+        self.images.report_pulls(&report.ended);
+        match self.reports.submit((key, report), bytes).await {
             Some(needs_disk) => Ok(Response::new(wire::PullsReply { needs_disk })),
             None => Err(Status::unavailable(
                 "the manager's database is busy or fails: repeat the report",

@@ -479,3 +479,57 @@ fn a_lone_node_answers_and_shows_private_names_only_with_its_token() {
         Ok(())
     });
 }
+
+#[test]
+fn a_viewer_loses_the_name_of_a_repository_for_as_long_as_it_is_private() {
+    scene::run("answers_privacy", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = start(scene, &upstream, &["node-1", "node-2"], |_, it| it).await?;
+        let (image, clients) = (&upstream.images.tiny, cluster.clients()?);
+        let token = run_darner(
+            scene,
+            &words("token create viewing -o json"),
+            operator::PASSWORD,
+        )?;
+        let token: Value = serde_json::from_slice(&token.stdout)?;
+        let token = token["token"].as_str().context("no token")?;
+        let paths = ["pulls", "savings", "images", "nodes/node-1/disk"];
+        let naming = async |manager: &Darner| {
+            let mut count = 0;
+            for path in paths {
+                let url = format!("{}/api/v1/{path}", manager.url("api").ok()?);
+                let response = reqwest::Client::new().get(url).bearer_auth(token).send();
+                let text = response.await.ok()?.error_for_status().ok()?.text();
+                count += usize::from(text.await.ok()?.contains(&image.repository));
+            }
+            Some(count)
+        };
+        let wait_for = async |manager: &Darner, count: usize| {
+            let what = format!("{count} routes to name the repository");
+            wait::until(&what, async || {
+                naming(manager).await.filter(|it| *it == count)
+            })
+            .await
+        };
+        clients[0].pull(image).await?;
+        wait_for(&cluster.manager, paths.len()).await?;
+
+        let tokens = vec![(image.repository.clone(), "secret".to_owned())];
+        upstream.guard(TestUpstreamAuth::Tokens(tokens));
+        clients[1].with_token("secret").pull(image).await?;
+        wait_for(&cluster.manager, 0).await?;
+        // Only the node that holds the image as public is left.
+        cluster.mirrors[1].stop().await?;
+        cluster.manager.stop().await?;
+        cluster.manager.restart().await?;
+        let first = wait::until("an answer", async || naming(&cluster.manager).await);
+        ensure!(
+            first.await? == 0,
+            "the restarted manager names the repository"
+        );
+
+        upstream.guard(TestUpstreamAuth::Open);
+        clients[0].pull(image).await?;
+        wait_for(&cluster.manager, paths.len()).await.map(drop)
+    });
+}

@@ -1,12 +1,19 @@
 //! No route and no page shows a viewer the name or the digest of private content.
 
+use std::sync::Arc;
+
 use darner_api::jobs::{ItemState, Job, JobItem, LayerProgress};
 use darner_proto::figures::Figures;
+use darner_proto::holdings::HoldingsReport;
+use darner_proto::outage::report::{OutageReport, RepositoryStanding, StandingKind};
+use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
 
 use super::*;
-use crate::images::tests::{digest, facts, full_report, held, node};
+use crate::images::tests::{digest, facts, full_report, held, node, repository};
 use crate::operations::concealed::HIDDEN;
+use crate::pulls::tests as pulls;
+use crate::pulls::writer::PullReportWriter;
 
 /// It is a part of every private name.
 const CANARY: &str = "canary";
@@ -210,4 +217,76 @@ async fn a_stream_sends_nothing_more_to_an_account_that_was_removed() {
             "{uri}"
         );
     }
+}
+
+/// The pages and routes at which a viewer reads [`CANARY`].
+async fn naming(fixture: &ApiFixture) -> BTreeSet<String> {
+    let pages = crate::console::pages().filter(|(method, _)| method == "GET");
+    let paths = routes().into_iter().map(|route| route.path);
+    let more = ["/search?q=canar", "/api/v1/images?name=canar"];
+    let mut naming = BTreeSet::new();
+    for path in paths.chain(pages.map(|(_, path)| path)).chain(more) {
+        let uri = path.replace("{id}", "one").replace("{name}", "one");
+        let uri = uri.replace("{digest}", &digest("turned").to_string());
+        if read(fixture, UserRole::Viewer, &uri, "*/*")
+            .await
+            .contains(CANARY)
+        {
+            naming.insert(path.to_owned());
+        }
+    }
+    naming
+}
+
+#[tokio::test]
+async fn a_repository_stays_hidden_from_its_refusal_until_an_anonymous_request_succeeds() {
+    let hosts = [("one", MemberRole::Mirror), ("two", MemberRole::Mirror)];
+    let mut fixture = ApiFixture::with(&hosts).await;
+    let (database, now) = (fixture.api.database.clone(), now_ms());
+    let holding = |public_ms, refused_ms, images| {
+        let standing = RepositoryStanding {
+            public_ms,
+            refused_ms,
+            ..RepositoryStanding::new(repository("a/canary"), StandingKind::Public)
+        };
+        HoldingsReport {
+            outage: Some(Arc::new(OutageReport {
+                repositories: vec![standing],
+                ..OutageReport::default()
+            })),
+            ..full_report(images, vec![facts("turned")])
+        }
+    };
+    let public = || vec![held("turned", "a/canary", false, &[])];
+    let pulled = pulls::report("one", 1, vec![pulls::record(1, "docker.io/a/canary")]);
+    let mut writer =
+        PullReportWriter::new(database.clone(), Default::default(), Default::default());
+    writer.store(&[pulled], now).await.unwrap();
+    let report = |fixture: &ApiFixture, id, report| fixture.api.images.report(&node(id), report);
+    report(&fixture, "one", holding(now - 30, 0, public()));
+    report(&fixture, "two", holding(0, 0, Vec::new()));
+    let while_public = naming(&fixture).await;
+    for path in ["/pulls", "/savings", "/images", "/api/v1/pulls"] {
+        assert!(while_public.contains(path), "{path}: {while_public:?}");
+    }
+
+    // The first node still holds the image as public.
+    report(&fixture, "two", holding(0, now - 20, Vec::new()));
+    assert_eq!(naming(&fixture).await, BTreeSet::new());
+
+    // The manager restarts, and no node reports the refusal again.
+    fixture.api.images.save_privacy(&database).await.unwrap();
+    let Api {
+        members, passwords, ..
+    } = fixture.api.clone();
+    fixture.api = api(members, database.clone(), passwords);
+    fixture.api.images.load_privacy(&database).await.unwrap();
+    report(&fixture, "two", holding(0, 0, Vec::new()));
+    for images in [Vec::new(), public()] {
+        report(&fixture, "one", holding(now - 30, 0, images));
+        assert_eq!(naming(&fixture).await, BTreeSet::new());
+    }
+
+    report(&fixture, "one", holding(now - 10, 0, public()));
+    assert_eq!(naming(&fixture).await, while_public);
 }
