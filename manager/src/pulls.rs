@@ -25,7 +25,6 @@ use crate::images::{ImageCatalogHandle, Visibility};
 use crate::membership::MemberKey;
 
 mod disk_rows;
-mod interrupted;
 pub(crate) mod metrics;
 pub(crate) mod progress;
 mod record_rows;

@@ -250,7 +250,7 @@ pub(super) async fn get(
 }
 
 /// The row's `record`; `None` if only a later version can read it.
-pub(super) fn decode(row: &AnyRow) -> Option<PullRecord> {
+fn decode(row: &AnyRow) -> Option<PullRecord> {
     let encoded: Vec<u8> = row.try_get("record").ok()?;
     wire::PullRecord::decode(&encoded[..]).ok()?.try_into().ok()
 }

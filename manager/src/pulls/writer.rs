@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::disk_rows::{self, member_text};
 use super::metrics::PullReportMetrics;
 use super::record_rows::{self, MAX_RECORD_BYTES, NewRecords};
+use super::total_rows;
 use super::traffic_rows::{self, NewTraffic};
-use super::{interrupted, total_rows};
 use crate::database::batch::for_rows;
 use crate::database::conditions::fetch;
 use crate::database::{DatabaseError, ManagerDatabase};
@@ -33,7 +33,7 @@ const MIN_REPORT_BYTES: usize = 1 << 10;
 const BATCH_BYTES: usize = 512 << 10;
 /// Between batches. Writers that wait for SQLite's lock retry every 100 ms.
 const PAUSE: Duration = Duration::from_millis(110);
-/// Interrupted pulls and the nodes' counters are stored this often, also without reports.
+/// The nodes' counters are stored this often, also without reports.
 const TICK: Duration = Duration::from_secs(5);
 /// How long shutdown waits to store the last counts.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,7 +64,6 @@ pub(crate) struct PullReportWriter {
     receiver: mpsc::Receiver<(MemberReport, PendingReply)>,
     counters: NodeCounterTracker,
     pub(super) max_record_bytes: u64,
-    searched_interrupted_at_ms: u64,
     expired_at_ms: u64,
 }
 
@@ -111,7 +110,6 @@ impl PullReportWriter {
             receiver,
             counters,
             max_record_bytes: MAX_RECORD_BYTES,
-            searched_interrupted_at_ms: 0,
             expired_at_ms: 0,
         }
     }
@@ -174,15 +172,8 @@ impl PullReportWriter {
         let failed = |error| database.failed(error);
         let latest = latest_with_content(reports);
         let traffic = self.counters.take_new_traffic();
-        let mut has_interrupted = false;
-        if Duration::from_millis(now_ms.abs_diff(self.searched_interrupted_at_ms)) >= TICK {
-            self.searched_interrupted_at_ms = now_ms;
-            let mut connection = database.read().await?;
-            let found = interrupted::has_uncounted(&mut connection, now_ms).await;
-            has_interrupted = found.map_err(failed)?;
-        }
         // An idle cluster writes nothing.
-        if !latest.is_empty() || !traffic.is_empty() || has_interrupted {
+        if !latest.is_empty() || !traffic.is_empty() {
             let mut tx = database.begin().await?;
             record_rows::lock(&mut tx).await.map_err(failed)?;
             if now_ms.abs_diff(self.expired_at_ms) >= EXPIRY_INTERVAL_MS {
@@ -192,7 +183,7 @@ impl PullReportWriter {
             let new = claim_new(&mut tx, latest, now_ms).await.map_err(failed)?;
             let added = add_records(&mut tx, &new, self.max_record_bytes, now_ms).await;
             added.map_err(failed)?;
-            let totals = add_totals(&mut tx, &new, has_interrupted, traffic, now_ms).await;
+            let totals = add_totals(&mut tx, &new, traffic, now_ms).await;
             let totals = totals.map_err(failed)?;
             tx.commit().await?;
             let metrics = &self.queue.metrics;
@@ -276,19 +267,16 @@ async fn add_records(
 async fn add_totals(
     tx: &mut AnyConnection,
     reports: &[&MemberReport],
-    has_interrupted: bool,
     mut traffic: NewTraffic,
     now_ms: u64,
 ) -> Result<Vec<NamedTotal>, sqlx::Error> {
-    let mut of_nodes = interrupted::remaining_totals(tx, reports).await?;
-    if has_interrupted {
-        of_nodes.extend(interrupted::claim(tx, now_ms).await?);
-    }
     let problems = reports.iter().flat_map(|(_, report)| &report.problems);
     let mut totals = Vec::from_iter(problems.filter_map(NamedTotal::of_problem));
-    for (node, total) in &of_nodes {
-        totals.push(NamedTotal::of_traffic(total));
-        traffic.add_total(node, total);
+    for (node, report) in reports {
+        for total in &report.traffic {
+            totals.push(NamedTotal::of_traffic(total));
+            traffic.add_total(node, total);
+        }
     }
     total_rows::add(tx, &totals, now_ms).await?;
     traffic_rows::add(tx, traffic, now_ms).await?;

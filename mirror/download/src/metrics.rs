@@ -41,6 +41,10 @@ impl DownloadMetrics {
         metrics.add_figures(&new, |new, figures| {
             figures.running = new.running.get().try_into().unwrap_or(0);
         });
+        // `rate()` misses what a series has at its first scrape.
+        for source in [ServedFrom::Peer, ServedFrom::Seed, ServedFrom::Upstream] {
+            new.fetched_bytes.get_or_create_owned(&FromLabel { source });
+        }
         new
     }
 

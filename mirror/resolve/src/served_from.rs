@@ -14,6 +14,8 @@ pub enum ServedFrom {
 }
 
 impl ServedFrom {
+    pub const ALL: [Self; 4] = [Self::Store, Self::Peer, Self::Seed, Self::Upstream];
+
     /// The source label for bytes from `host`.
     pub fn of(host: &Host) -> Self {
         match host.role {

@@ -224,6 +224,12 @@ impl UpstreamMetrics {
         if registry.single_registry().is_some() {
             counts.mark_known();
         }
+        // `rate()` misses what a series has at its first scrape.
+        for kind in [UpstreamRequestKind::Manifest, UpstreamRequestKind::Blob] {
+            let (registry, kind) = (counts.entry.clone(), kind.label());
+            self.bytes
+                .get_or_create_owned(&BytesLabel { registry, kind });
+        }
         counts
     }
 

@@ -64,7 +64,76 @@ async fn start(
 }
 
 mod timed {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use tokio::time::{Instant, sleep};
+
     use super::*;
+
+    /// Nodes report every two seconds, and the manager stores that a moment later.
+    const REPORT_LAG: Duration = Duration::from_secs(5);
+
+    #[test]
+    fn the_saving_follows_a_rollout_second_by_second() {
+        scene::run("answers_rollout", async |scene| {
+            let upstream = TestUpstream::start(scene).await?;
+            let names = ["seed-1", "node-1", "node-2", "node-3"];
+            let cluster = start(scene, &upstream, &names, |_, it| it).await?;
+            let (image, clients) = (&upstream.images.middle, cluster.clients()?);
+            let layer = image.largest()?;
+            upstream.throttle(Some(layer.size / 16));
+            let received = AtomicU64::new(0);
+            let pull = async |client: &TestClient| {
+                client.resolve(&image.repository, &image.tag).await?;
+                let request = client.request(reqwest::Method::GET, &image.blob_path(layer));
+                // As containerd asks.
+                let mut response = request.header("range", "bytes=0-").send().await?;
+                while let Some(chunk) = response.chunk().await? {
+                    received.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+                }
+                anyhow::Ok(())
+            };
+            let truth = || {
+                let read = upstream.request_log().blob_bytes(image);
+                [received.load(Ordering::Relaxed), read]
+            };
+            let (all, slack) = (3 * layer.size, layer.size / 8);
+            let sample = async {
+                let (mut truths, mut savings) = (Vec::<(Instant, [u64; 2])>::new(), Vec::new());
+                loop {
+                    truths.push((Instant::now(), truth()));
+                    let old = truths.iter().rfind(|it| it.0.elapsed() > REPORT_LAG);
+                    let old = old.map_or([0, 0], |it| it.1);
+                    let total = run_json(scene, &["savings"])?["total"].take();
+                    let mut counted = 0.0;
+                    for mirror in &cluster.mirrors {
+                        counted += mirror.metrics().await?.sum("darner_served_bytes_total", "");
+                    }
+                    let [sent, read] = truth();
+                    let shown = ["served_bytes", "upstream_bytes"].map(|it| total[it].as_u64());
+                    let [served, fetched] = shown.map(Option::unwrap_or_default);
+                    println!("{old:?} <= [{served}, {fetched}] <= [{sent}, {read}]");
+                    // Sockets hold bytes that have been sent and not yet received.
+                    ensure!((old[0]..=sent + slack).contains(&served), "{total}");
+                    ensure!(counted as u64 >= old[0], "the metrics have {counted}");
+                    ensure!(fetched + slack >= old[1] && fetched <= read, "{total}");
+                    if sent < all {
+                        savings.push(total["saved_bytes"].as_i64().context("no saving")?);
+                    } else if served >= all {
+                        ensure!(served == all && total["pulls"] == 3, "{total}");
+                        return Ok(savings);
+                    }
+                    sleep(Duration::from_secs(1)).await;
+                }
+            };
+            let pulls = futures_util::future::try_join_all(clients.iter().map(pull));
+            let (_, savings) = tokio::try_join!(pulls, sample)?;
+            let (middle, last) = (savings[savings.len() / 2], savings[savings.len() - 1]);
+            ensure!(0 < middle && middle < last, "{savings:?}");
+            Ok(())
+        });
+    }
 
     #[test]
     fn a_slow_pull_names_the_registry_or_the_limit() {
@@ -361,11 +430,11 @@ fn a_killed_pull_saves_nothing_and_counts_its_unfinished_layer() {
             pulled = clients[0].pull(image) => anyhow::bail!("the pull has ended: {:?}", pulled.err()),
             killed = kill => killed?,
         }
-        let savings = until(scene, "savings", |it| it["total"]["pulls"] == 1).await?;
+        let has_served = |it: &Value| it["total"]["served_bytes"].as_u64() > Some(others);
+        let savings = until(scene, "savings", has_served).await?;
         let total = &savings["total"];
         ensure!(
-            total["served_bytes"].as_u64() > Some(others)
-                && total["saved_bytes"].as_i64() <= Some(0),
+            total["pulls"] == 1 && total["saved_bytes"].as_i64() <= Some(0),
             "{savings}"
         );
         Ok(())

@@ -1,4 +1,4 @@
-//! The week's traffic by registry and node, and the bytes of interrupted pulls.
+//! The week's traffic by registry and node.
 
 use darner_proto::figures::{Figures, UpstreamFigures};
 
@@ -24,16 +24,15 @@ async fn counted(history: &PullHistory) -> [u64; 3] {
     ]
 }
 
-/// The node has downloaded `fetched` MiB since its last report, and its client has `served` MiB.
-fn running(sequence: u64, kind: PullKind, fetched: u64, served: u64) -> MemberReport {
-    let mut pull = record(1, "r.test/app");
-    pull.bytes = SourceBytes::of(ByteSource::Registry, fetched * MIB);
-    let (key, mut report) = report("a", sequence, vec![pull]);
-    (report.traffic[0].pulls, report.traffic[0].served) = (0, SourceBytes::default());
+/// The node has downloaded `fetched` MiB, and its client has got `served` MiB. The pull is still running.
+fn running(fetched: u64, served: u64) -> MemberReport {
+    let from_registry = |mib| SourceBytes::of(ByteSource::Registry, mib * MIB);
+    let (key, mut report) = report("a", 1, vec![record(1, "r.test/app")]);
+    let traffic = &mut report.traffic[0];
+    (traffic.fetched, traffic.served) = (from_registry(fetched), from_registry(served));
     report.running = Vec::from_iter(report.ended.drain(..).map(|pull| PullRecord {
-        kind,
         outcome: PullOutcome::Running,
-        bytes: SourceBytes::of(ByteSource::Registry, served * MIB),
+        bytes: from_registry(served),
         ..pull
     }));
     (key, report)
@@ -43,43 +42,11 @@ fn running(sequence: u64, kind: PullKind, fetched: u64, served: u64) -> MemberRe
 async fn a_killed_pull_counts_once_with_what_its_client_got() {
     for test_db in TestDatabase::each() {
         let (mut writer, history) = manager(&test_db.open().await);
-        let (mut other, _) = manager(&test_db.open().await);
-        let (mut report, now) = (running(1, PullKind::Pull, 3, 3), now_ms());
-        // Half of a fourth layer has passed through.
-        let (pull, half) = (
-            &mut report.1.running[0],
-            SourceBytes::of(ByteSource::Registry, MIB / 2),
-        );
-        pull.layers[3].bytes = half;
-        pull.bytes += half;
-        report.1.traffic[0].fetched += half;
-        writer.store(&[report], now).await.unwrap();
-        for silent in [RUNNING_EXPIRY_MS, 2 * RUNNING_EXPIRY_MS] {
-            writer.store(&[], now + silent).await.unwrap();
-            other.store(&[], now + silent).await.unwrap();
-            assert_eq!(counted(&history).await, [1, 3, 3]);
+        writer.store(&[running(4, 3)], now_ms()).await.unwrap();
+        for silent in [0, 2 * RUNNING_EXPIRY_MS] {
+            writer.store(&[], now_ms() + silent).await.unwrap();
+            assert_eq!(counted(&history).await, [1, 3, 4]);
         }
-        let sums = savings(&history).await.items[0].sums;
-        assert_eq!(
-            (sums.served_bytes, sums.saved_bytes),
-            (3 * MIB + MIB / 2, 0)
-        );
-    }
-}
-
-#[tokio::test]
-async fn a_pull_of_a_node_that_was_only_cut_off_counts_once() {
-    for test_db in TestDatabase::each() {
-        let (mut writer, history) = manager(&test_db.open().await);
-        let (first, now) = (running(1, PullKind::Pull, 3, 3), now_ms());
-        writer.store(&[first], now).await.unwrap();
-        let later = now + RUNNING_EXPIRY_MS;
-        writer.store(&[], later).await.unwrap();
-        let continued = running(2, PullKind::Pull, 2, 5);
-        writer.store(&[continued], later).await.unwrap();
-        let ended = report("a", 3, vec![record(1, "r.test/app")]);
-        writer.store(&[ended], later).await.unwrap();
-        assert_eq!(counted(&history).await, [1, 8, 5]);
     }
 }
 
@@ -88,7 +55,7 @@ async fn the_savings_of_0_6_0_stay_as_they_are_and_the_week_begins_with_the_upgr
     for test_db in TestDatabase::each() {
         let (database, before) = (test_db.open().await, now_ms() - DAY_MS);
         let (mut writer, _) = manager(&database);
-        let killed = running(1, PullKind::Pull, 3, 3);
+        let killed = running(3, 0);
         writer.store(&[killed], before).await.unwrap();
         let mut tx = database.begin().await.unwrap();
         for sql in [
@@ -117,16 +84,6 @@ async fn the_savings_of_0_6_0_stay_as_they_are_and_the_week_begins_with_the_upgr
             registries.since_ms
         );
     }
-}
-
-#[tokio::test]
-async fn a_killed_preheat_has_served_no_client() {
-    let test_db = TestDatabase::file();
-    let (mut writer, history) = manager(&test_db.open().await);
-    let (report, now) = (running(1, PullKind::Preheat, 3, 3), now_ms());
-    writer.store(&[report], now).await.unwrap();
-    writer.store(&[], now + RUNNING_EXPIRY_MS).await.unwrap();
-    assert_eq!(counted(&history).await, [0, 0, 3]);
 }
 
 #[tokio::test]

@@ -42,7 +42,9 @@ impl FileMetrics {
         // A family without a series is left out of the exposition.
         new.answers
             .get_or_create_owned(&FileOutcomeLabel { outcome: "shared" });
-        new.bytes(ServedFrom::Store);
+        for source in ServedFrom::ALL {
+            new.bytes(source);
+        }
         new
     }
 

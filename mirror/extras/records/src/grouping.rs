@@ -72,10 +72,19 @@ pub(crate) struct EndedPull {
     /// Whether it has ended before, and was continued.
     pub(crate) is_update: bool,
     pub(crate) is_new_outcome: bool,
-    /// What a client has received since the previous end; zero for a preheat.
-    pub(crate) served: SourceBytes,
-    /// The same for the time that it has waited.
+    pub(crate) served: NewlyServed,
+    /// How long a client has waited since the previous end; zero for a preheat.
     pub(crate) waited_ms: WaitTimes,
+}
+
+/// What a pull's client has received since it was last counted; zero for a preheat.
+#[derive(Debug)]
+pub(crate) struct NewlyServed {
+    pub(crate) repository: Repository,
+    pub(crate) is_private: bool,
+    pub(crate) bytes: SourceBytes,
+    /// Whether these are the pull's first bytes.
+    pub(crate) is_first: bool,
 }
 
 #[derive(Debug, Default)]
@@ -176,6 +185,19 @@ impl PullGrouping {
             .rev()
             .filter_map(|pull| pull.running(now, open));
         running.take(MAX_RECORDS).collect()
+    }
+
+    /// Counts what the running pulls have sent since the last call. Also returns what each `open` request would add to its
+    /// pull if it ended now.
+    pub(crate) fn take_served(
+        &mut self,
+        now: u64,
+        open: &[RequestSummary],
+    ) -> (Vec<NewlyServed>, Vec<u64>) {
+        let mut added = vec![0; open.len()];
+        let pulls = self.pulls.iter_mut();
+        let served = pulls.filter_map(|pull| pull.take_served(now, open, &mut added));
+        (served.collect(), added)
     }
 
     fn find(&mut self, id: PullId) -> Option<&mut TrackedPull> {

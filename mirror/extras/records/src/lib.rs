@@ -3,9 +3,9 @@
 //! [`request`] measures one request, and [`meter`] one download. [`grouping`] (pure) joins requests into
 //! pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the metrics and the manager.
 //!
-//! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. The
-//! totals grow when a pull or a download ends, and before each report by what running downloads have fetched. All of this is
-//! in memory, so a node that stops loses what it could not report.
+//! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. Bytes to
+//! clients and bytes from registries count together, every second and before each report, so the saving is right while pulls
+//! run and after a crash. All of this is in memory, so a node that stops loses what it could not report.
 
 mod grouping;
 mod meter;
@@ -26,8 +26,8 @@ use darner_mirror_limits::records::{MAX_KEPT, MAX_LOG_LINES};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{
-    ByteSource, HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullOutcome, PullRecord, PullsReport,
-    SourceBytes, WaitCause,
+    ByteSource, HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullId, PullOutcome, PullRecord,
+    PullsReport, SourceBytes, WaitCause,
 };
 use darner_service::beat;
 use darner_service::clock::now_ms;
@@ -38,7 +38,7 @@ use darner_service::thread_times::ThreadSampler;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use grouping::{EndedPull, ManifestListing, PullGrouping};
+use grouping::{EndedPull, ManifestListing, NewlyServed, PullGrouping};
 pub use meter::PreheatedContent;
 use meter::RecentMeters;
 use metrics::PullMetrics;
@@ -75,6 +75,8 @@ struct PullRecorderInner {
 struct RecordedPulls {
     grouping: PullGrouping,
     open: HashMap<u64, Arc<Mutex<OpenRequest>>>,
+    /// For each layer with open ranges that may overlap: what the counter of served bytes has of them already.
+    counted_ranges: HashMap<(PullId, Digest), u64>,
     last_request: u64,
     kept: RecordQueue,
     unlogged: Vec<Arc<PullRecord>>,
@@ -141,6 +143,7 @@ impl PullRecorder {
             let times = threads.sample();
             self.0.starvation.lock().add_sample(self.now(), times);
             self.end_quiet_pulls(self.now());
+            self.count_running();
             self.log_ended();
         }
         self.end_idle_pulls();
@@ -168,6 +171,7 @@ impl PullRecorder {
     /// All records, private ones included, and the totals since the start.
     pub fn list(&self) -> NodePulls {
         self.end_quiet_pulls(self.now());
+        self.count_running();
         let state = self.0.state.lock();
         let mut items = self.running(&state);
         let running: Vec<_> = items.iter().map(|record| record.id).collect();
@@ -208,6 +212,38 @@ impl PullRecorder {
         state.grouping.running(now, &open)
     }
 
+    /// Counts what running downloads have fetched, and what running pulls have sent.
+    fn count_running(&self) {
+        self.add_running_downloads();
+        let state = &mut *self.0.state.lock();
+        let now = self.now();
+        let (open, counters): (Vec<_>, Vec<_>) = (state.open.values())
+            .map(|open| open.lock())
+            .map(|open| (open.summary(self, now), open.served.clone()))
+            .unzip();
+        let (served, added) = state.grouping.take_served(now, &open);
+        served.iter().for_each(|it| self.count_served(state, it));
+
+        let mut ranges = HashMap::new();
+        for ((request, counter), added) in open.iter().zip(counters).zip(added) {
+            if let Some((layer, counter)) = request.layer.as_ref().zip(counter) {
+                let key = (request.pull, layer.digest);
+                ranges.entry(key).or_insert((counter, 0)).1 += added;
+            }
+        }
+        let before = std::mem::take(&mut state.counted_ranges);
+        for (key, (counter, sent)) in ranges {
+            let counted = before.get(&key).copied().unwrap_or(0);
+            counter.inc_by(sent.saturating_sub(counted));
+            state.counted_ranges.insert(key, sent.max(counted));
+        }
+    }
+
+    fn count_served(&self, state: &mut RecordedPulls, served: &NewlyServed) {
+        self.0.metrics.served_in_pull(served.bytes);
+        state.add_to_totals(|totals, hour| totals.add_pulled(hour, served));
+    }
+
     fn end_quiet_pulls(&self, now: u64) {
         let mut state = self.0.state.lock();
         for ended in state.grouping.end_quiet_pulls(now) {
@@ -217,7 +253,8 @@ impl PullRecorder {
 
     fn keep(&self, state: &mut RecordedPulls, ended: EndedPull) {
         self.0.metrics.count(&ended);
-        state.add_to_totals(|totals, hour| totals.add_pull(hour, &ended));
+        self.count_served(state, &ended.served);
+        state.add_to_totals(|totals, hour| totals.add_problem(hour, &ended));
         let record = Arc::new(ended.record);
         if state.unlogged.len() < MAX_LOG_LINES {
             state.unlogged.push(record.clone());
@@ -234,7 +271,7 @@ impl PullRecorder {
 
 impl PullsSource for PullRecorder {
     fn take_report(&self) -> PullsReport {
-        self.add_running_downloads();
+        self.count_running();
         let mut state = self.0.state.lock();
         let (traffic, problems) = state.unreported_totals.take(MAX_TOTALS);
         let running = self.running(&state);

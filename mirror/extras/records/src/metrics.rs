@@ -78,16 +78,19 @@ impl PullMetrics {
             };
             self.pulls.get_or_create(&labels).inc();
         }
-        for source in ByteSource::ALL {
-            self.pulled(*source, ended.served[*source]);
-        }
-        self.served(ended.served.total());
         for cause in WaitCause::ALL {
             let waited = self.waited.get_or_create(&WaitCauseLabel {
                 cause: cause.as_str(),
             });
             waited.inc_by(ended.waited_ms[*cause] as f64 / 1000.0);
         }
+    }
+
+    pub(crate) fn served_in_pull(&self, bytes: SourceBytes) {
+        for source in ByteSource::ALL {
+            self.pulled(*source, bytes[*source]);
+        }
+        self.served(bytes.total());
     }
 
     pub(crate) fn served(&self, bytes: u64) {

@@ -21,6 +21,8 @@ use crate::meter::{ContentKey, DownloadMeter};
 
 /// Parsed manifests that are kept, so that a warm pull parses none.
 const MAX_LISTINGS: usize = 256;
+/// The bytes of a file are added to the totals in steps of this size, and at its end.
+const FILE_STEP: u64 = 256 << 10;
 
 /// The request ends when this is dropped.
 #[derive(Debug)]
@@ -43,16 +45,17 @@ pub(crate) struct OpenRequest {
     is_private: bool,
     /// The download that was running when the request began to read, and its waits until then.
     joined: Option<(Arc<DownloadMeter>, WaitTimes)>,
-    served: Option<Counter>,
+    /// The counter of served bytes, for a range that may overlap others.
+    pub(crate) served: Option<Counter>,
 }
 
-/// A response with a file outside any pull. Its bytes are added to the totals when this is dropped.
+/// A response with a file outside any pull.
 #[derive(Debug)]
 struct ServedFile {
     recorder: PullRecorder,
     key: ContentKey,
     began_at: u64,
-    sent: u64,
+    uncounted: u64,
 }
 
 impl PullObserver for PullRecorder {
@@ -102,7 +105,7 @@ impl PullObserver for PullRecorder {
             recorder: self.clone(),
             key: (file.digest, file.is_private()),
             began_at: self.now(),
-            sent: 0,
+            uncounted: 0,
         };
         Box::new(move |bytes| file.add(bytes))
     }
@@ -224,8 +227,14 @@ impl Drop for PullRequest {
         state.open.remove(&self.number);
         let (now, open) = (self.recorder.now(), self.open.lock());
         let bytes = state.grouping.end(now, &open.summary(&self.recorder, now));
-        if let Some(served) = &open.served {
-            served.inc_by(bytes);
+        if let Some((served, layer)) = open.served.as_ref().zip(open.summary.layer.as_ref()) {
+            let key = (open.summary.pull, layer.digest);
+            let counted = state.counted_ranges.remove(&key).unwrap_or(0);
+            served.inc_by(bytes.saturating_sub(counted));
+            // The rest belongs to the layer's other open ranges.
+            if counted > bytes {
+                state.counted_ranges.insert(key, counted - bytes);
+            }
         }
     }
 }
@@ -306,17 +315,24 @@ fn sources(download: Option<SourceBytes>) -> SourceBytes {
 
 impl ServedFile {
     fn add(&mut self, bytes: u64) {
-        self.sent += bytes;
+        self.uncounted += bytes;
+        if self.uncounted >= FILE_STEP {
+            self.count();
+        }
+    }
+
+    fn count(&mut self) {
+        let download = self.recorder.downloaded_since(&self.key, self.began_at);
+        let served = sources(download).scaled_to(std::mem::take(&mut self.uncounted));
+        self.recorder.0.metrics.served(served.total());
+        let mut state = self.recorder.0.state.lock();
+        state.add_to_totals(|totals, hour| totals.add_served(hour, None, served));
     }
 }
 
 impl Drop for ServedFile {
     fn drop(&mut self) {
-        let download = self.recorder.downloaded_since(&self.key, self.began_at);
-        let served = sources(download).scaled_to(self.sent);
-        self.recorder.0.metrics.served(served.total());
-        let mut state = self.recorder.0.state.lock();
-        state.add_to_totals(|totals, hour| totals.add_served(hour, None, served));
+        self.count();
     }
 }
 

@@ -8,7 +8,7 @@ use darner_mirror_limits::records::MAX_ENTRIES;
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::pulls::{ProblemTotal, PullKind, PullProblem, SourceBytes, TrafficTotal};
 
-use crate::grouping::EndedPull;
+use crate::grouping::{EndedPull, NewlyServed};
 
 /// A repository, and whether it is private.
 type TrafficName = (Repository, bool);
@@ -34,16 +34,18 @@ struct HourlyTotals<Name, Amount> {
 }
 
 impl NodeTotals {
-    pub(crate) fn add_pull(&mut self, hour: u64, ended: &EndedPull) {
-        let (record, served) = (&ended.record, ended.served);
-        let has_first_bytes = served.total() > 0 && served.total() == record.bytes.total();
+    pub(crate) fn add_pulled(&mut self, hour: u64, served: &NewlyServed) {
         let amounts = TrafficAmounts {
-            pulls: has_first_bytes.into(),
-            served,
+            pulls: served.is_first.into(),
+            served: served.bytes,
             ..TrafficAmounts::default()
         };
-        let name = (record.repository.clone(), record.private);
+        let name = (served.repository.clone(), served.is_private);
         self.traffic.add(hour, Some(name), amounts);
+    }
+
+    pub(crate) fn add_problem(&mut self, hour: u64, ended: &EndedPull) {
+        let record = &ended.record;
         let counts = ended.is_new_outcome && record.kind == PullKind::Pull;
         if let Some(problem) = record.problem.filter(|_| counts) {
             let registry = Some(record.repository.registry.clone());

@@ -167,6 +167,10 @@ impl RequestMetrics {
     pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::registered(metrics);
         metrics.add_figures(&new, Self::read);
+        // `rate()` misses what a series has at its first scrape.
+        for source in ServedFrom::ALL {
+            new.bytes(source);
+        }
         new
     }
 

@@ -17,7 +17,7 @@ use darner_proto::pulls::{
 use darner_service::fast_unpack::UnpackObstacle;
 
 use super::layer::{LayerRead, TrackedLayer};
-use super::{EndedPull, ManifestListing, RequestStart, RequestSummary};
+use super::{EndedPull, ManifestListing, NewlyServed, RequestStart, RequestSummary};
 use crate::NamedWaits;
 use crate::peer_bytes::PeerBytes;
 
@@ -75,8 +75,10 @@ pub(super) struct TrackedPull {
     /// Why layers are left to containerd, if their number is unknown.
     uncounted_obstacle: Option<UnpackObstacle>,
     has_ended: bool,
-    /// Outcome, bytes and waits at the previous end.
-    counted: (PullOutcome, SourceBytes, WaitTimes),
+    /// Outcome and waits at the previous end.
+    counted: (PullOutcome, WaitTimes),
+    /// The bytes that are in the node's totals.
+    counted_bytes: SourceBytes,
 }
 
 impl TrackedPull {
@@ -106,11 +108,8 @@ impl TrackedPull {
             fast_unpack: None,
             uncounted_obstacle: None,
             has_ended: false,
-            counted: (
-                PullOutcome::Running,
-                SourceBytes::default(),
-                WaitTimes::default(),
-            ),
+            counted: (PullOutcome::Running, WaitTimes::default()),
+            counted_bytes: SourceBytes::default(),
         }
     }
 
@@ -304,16 +303,12 @@ impl TrackedPull {
         }
         self.has_ended = true;
         let record = self.record();
-        let counted = (record.outcome, record.bytes, record.waits_ms);
-        let (outcome, bytes, waits) = std::mem::replace(&mut self.counted, counted);
-        // The proportions of a layer's sources may have changed since.
-        let served = record
-            .bytes
-            .since(&bytes)
-            .scaled_to(record.bytes.total() - bytes.total());
-        let (served, waited_ms) = match self.kind {
-            PullKind::Pull => (served, record.waits_ms.since(&waits)),
-            PullKind::Preheat => Default::default(),
+        let counted = (record.outcome, record.waits_ms);
+        let (outcome, waits) = std::mem::replace(&mut self.counted, counted);
+        let served = self.count(record.bytes);
+        let waited_ms = match self.kind {
+            PullKind::Pull => record.waits_ms.since(&waits),
+            PullKind::Preheat => WaitTimes::default(),
         };
         Some(EndedPull {
             is_update: outcome != PullOutcome::Running,
@@ -322,6 +317,40 @@ impl TrackedPull {
             waited_ms,
             record,
         })
+    }
+
+    /// `None` if the pull has ended. Writes to `added` what each of its own `open` requests would add.
+    pub(super) fn take_served(
+        &mut self,
+        now: u64,
+        open: &[RequestSummary],
+        added: &mut [u64],
+    ) -> Option<NewlyServed> {
+        let mut pull = (!self.has_ended).then(|| self.clone())?;
+        for (request, added) in open.iter().zip(added) {
+            if request.pull == self.id {
+                *added = pull.end_request(now, request);
+            }
+        }
+        Some(self.count(pull.bytes()))
+    }
+
+    /// `sent` is all that the pull has sent so far.
+    fn count(&mut self, sent: SourceBytes) -> NewlyServed {
+        let before = self.counted_bytes;
+        let new = match self.kind {
+            PullKind::Pull => sent.total().saturating_sub(before.total()),
+            PullKind::Preheat => 0,
+        };
+        // The proportions of a layer's sources may have changed since.
+        let bytes = sent.since(&before).scaled_to(new);
+        self.counted_bytes += bytes;
+        NewlyServed {
+            repository: self.repository.clone(),
+            is_private: self.is_private.unwrap_or(true),
+            bytes,
+            is_first: new > 0 && before.total() == 0,
+        }
     }
 
     /// The record so far; `None` if the pull has ended.
@@ -440,9 +469,14 @@ impl TrackedPull {
         layers
     }
 
-    fn record(&self) -> PullRecord {
-        let (untracked, mut bytes) = self.untracked;
+    fn bytes(&self) -> SourceBytes {
+        let mut bytes = self.untracked.1;
         self.layers.iter().for_each(|layer| bytes += layer.bytes());
+        bytes
+    }
+
+    fn record(&self) -> PullRecord {
+        let (untracked, bytes) = (self.untracked.0, self.bytes());
         let duration_ms = (self.changed_at - self.began_at).div_ceil(1000);
         let waits_ms = self.waits.times.scaled_to(duration_ms);
         let index = self

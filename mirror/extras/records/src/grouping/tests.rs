@@ -125,7 +125,10 @@ fn concurrent_and_repeated_pulls_are_told_apart() {
         node.layer(layer);
     }
     node.manifest(tag("v1"), 1, &[10, 11]);
-    assert_eq!(node.ended_after(0).map(|pull| pull.served.seed), [200, 300]);
+    assert_eq!(
+        node.ended_after(0).map(|pull| pull.served.bytes.seed),
+        [200, 300]
+    );
     let [check] = node.ended_after(2);
     assert_eq!(check.record.outcome, PullOutcome::Checked);
 }
@@ -142,7 +145,7 @@ fn overlapping_ranges_count_once_and_a_gap_is_a_cancelled_pull() {
         let added: u64 = ranges.iter().rev().map(|range| node.end(range)).sum();
         let [pull] = node.ended_after(2);
         assert_eq!(
-            (added, pull.served.seed, pull.record.outcome),
+            (added, pull.served.bytes.seed, pull.record.outcome),
             (bytes, bytes, outcome)
         );
     }
@@ -168,7 +171,10 @@ fn a_continued_pull_keeps_its_id_and_counts_only_new_bytes() {
     let [second] = node.ended_after(60);
     assert_eq!(first.record.id, second.record.id);
     assert!(second.is_update && !second.is_new_outcome);
-    assert_eq!((second.served.seed, second.record.bytes.seed), (100, 200));
+    assert_eq!(
+        (second.served.bytes.seed, second.record.bytes.seed),
+        (100, 200)
+    );
     assert!(second.record.waits_ms.client >= 30_000);
     assert!(node.grouping.pulls.is_empty());
 }
@@ -198,7 +204,7 @@ fn layers_that_fast_unpacking_abandons_count_once() {
         let served: u64 = earlier
             .iter()
             .chain([&ended])
-            .map(|it| it.served.seed)
+            .map(|it| it.served.bytes.seed)
             .sum();
         assert_eq!((served, ended.record.bytes.seed), (2 * SIZE, 2 * SIZE));
         assert_eq!(
@@ -209,7 +215,7 @@ fn layers_that_fast_unpacking_abandons_count_once() {
         node.manifest(tag("v1"), 1, &[10, 11]);
         node.layer(10);
         let [next] = node.ended_after(2);
-        assert_eq!(next.served.seed, SIZE);
+        assert_eq!(next.served.bytes.seed, SIZE);
     }
 }
 
@@ -277,5 +283,28 @@ fn limits_on_pulls_and_layers_lose_no_bytes() {
     assert_eq!(
         (record.layers.len(), record.layers_left_off),
         (MAX_LAYERS, 468)
+    );
+}
+
+#[test]
+fn bytes_count_while_they_are_sent_and_only_once() {
+    let mut node = GroupingFixture::default();
+    node.manifest(tag("v1"), 1, &[10, 11]);
+    node.layer(10);
+    let mut open = [(0, 30), (20, 20)].map(|(start, sent)| node.open_range(11, start, sent));
+    let mut count = |open: &[RequestSummary]| {
+        let (served, added) = node.grouping.take_served(node.now, open);
+        (served[0].bytes.seed, served[0].is_first, added)
+    };
+    assert_eq!(count(&open), (SIZE + 40, true, vec![30, 10]));
+    assert_eq!(count(&open), (0, false, vec![30, 10]));
+    open[1].layer.as_mut().unwrap().sent = SIZE - 20;
+    for request in &open {
+        node.end(request);
+    }
+    let [EndedPull { served, record, .. }] = node.ended_after(2);
+    assert_eq!(
+        (served.bytes.seed, served.is_first, record.bytes.seed),
+        (60, false, 2 * SIZE)
     );
 }
