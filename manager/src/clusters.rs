@@ -154,6 +154,10 @@ impl Clusters {
             return Ok(ChangeOutcome::NotFound);
         };
         let stored = self.decrypt_passwords(&before)?;
+        let changed = passwords
+            .registries()
+            .map(|it| format!("a password was set for {it}"));
+        let mut notes = Vec::from_iter(changed.map(|it| ("cluster.password", it)));
         let passwords = passwords.or_stored(&settings.rules, (&before.settings.rules, &stored));
         let (document, sealed) =
             self.encode(change.name, settings, &before.settings.rules, &passwords)?;
@@ -162,8 +166,11 @@ impl Clusters {
             expected: change.expected.or(Some(before.version)),
             ..change
         };
-        let moved = destinations::changes(&before.settings.rules, &settings.rules);
-        let outcome = self.write(change, &document, &sealed, &moved).await?;
+        notes.extend(destinations::changes(
+            &before.settings.rules,
+            &settings.rules,
+        ));
+        let outcome = self.write(change, &document, &sealed, &notes).await?;
         self.reload().await?;
         Ok(outcome)
     }

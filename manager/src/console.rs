@@ -47,6 +47,7 @@ mod removals;
 mod rollout;
 mod savings;
 mod search;
+pub(crate) mod submissions;
 mod swarm;
 mod table;
 mod tasks;

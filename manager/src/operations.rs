@@ -18,6 +18,7 @@ use crate::authority::Authority;
 use crate::authority::join_address::JoinAddress;
 use crate::authority::seal::Seal;
 use crate::clusters::Clusters;
+use crate::console::submissions::RecentSubmissions;
 use crate::database::ManagerDatabase;
 use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
@@ -109,6 +110,7 @@ pub(crate) struct Api {
     throttle: Arc<Mutex<Throttle>>,
     started_at: Instant,
     pub(crate) streams: EventStreams,
+    pub(crate) submissions: RecentSubmissions,
     pub(crate) shutdown: ProcessShutdown,
 }
 
@@ -148,6 +150,7 @@ impl Api {
             mirror_pods: None,
             throttle: Arc::default(),
             started_at: Instant::now(),
+            submissions: RecentSubmissions::default(),
             streams: EventStreams::new(shutdown.clone()),
             shutdown,
         }

@@ -22,7 +22,7 @@ use crate::plan::PullPodSettings;
 pub const MAX_AT_ONCE: u32 = 1000;
 /// The lowest bandwidth limit of a job, in bytes per second on each node: with less, a large piece
 /// would not arrive within a node's timeout for orders.
-pub const MIN_RATE: u64 = 1 << 20;
+pub const MIN_RATE: u64 = 1_000_000;
 /// Attempts before an item fails; retrying a job adds as many.
 pub const ATTEMPTS: u32 = 3;
 /// Back-off after the first failed attempt; later ones take twice as long.
@@ -79,7 +79,7 @@ pub struct JobLimits {
     #[cfg_attr(feature = "schema", schema(minimum = 1, maximum = 1000))]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[cfg_attr(feature = "schema", schema(minimum = 1048576))]
+    #[cfg_attr(feature = "schema", schema(minimum = 1000000))]
     pub bytes_per_second: Option<u64>,
 }
 
@@ -261,7 +261,10 @@ impl JobLimits {
             ));
         }
         if self.bytes_per_second.is_some_and(|rate| rate < MIN_RATE) {
-            let why = format!("is less than {MIN_RATE}");
+            let why = format!(
+                "is less than {}",
+                darner_service::values::show_rate(MIN_RATE)
+            );
             return Err(Invalid::new("bytes_per_second", why));
         }
         Ok(())

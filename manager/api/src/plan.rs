@@ -35,7 +35,7 @@ pub struct JobPlan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[cfg_attr(feature = "schema", schema(minimum = 1048576))]
+    #[cfg_attr(feature = "schema", schema(minimum = 1000000))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(deserialize_with = "darner_service::values::json::rate")]
     pub bytes_per_second: Option<u64>,

@@ -81,7 +81,7 @@ pub struct WebhookSettings {
     #[serde(default)]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[cfg_attr(feature = "schema", schema(minimum = 1048576))]
+    #[cfg_attr(feature = "schema", schema(minimum = 1000000))]
     #[serde(default)]
     #[serde(deserialize_with = "darner_service::values::json::rate")]
     pub bytes_per_second: Option<u64>,

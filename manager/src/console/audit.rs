@@ -3,6 +3,7 @@
 //! The line of a change has the object's new state. The page compares that with the object's previous line.
 
 use axum::extract::State;
+use darner_api::pulls::query::parse_time;
 use maud::html;
 
 use super::layout::{self, ConsolePage, PageResult, PageVisit};
@@ -40,7 +41,14 @@ async fn page(
     visit: PageVisit,
     listing: ListQuery<AuditQuery>,
 ) -> Result<ConsolePage, Problem> {
-    let lines = operations::log::list(&api, visit.authorized()?, listing.query.clone()).await?;
+    let mut query = listing.query.clone();
+    // In a form, "until" a date includes that day.
+    query.until = query.until.map(|until| {
+        let end_of_day = format!("{until}T23:59:59.999");
+        let is_date = parse_time("until", Some(&end_of_day), 0).is_ok();
+        if is_date { end_of_day } else { until }
+    });
+    let lines = operations::log::list(&api, visit.authorized()?, query).await?;
     let mut rows = Vec::new();
     for line in lines.items {
         let details = difference::describe(&line, previous_state(&api, &line).await?.as_deref());

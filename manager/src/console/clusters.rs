@@ -1,7 +1,7 @@
 //! Clusters and their rules. Every form changes one part of a cluster.
 //!
-//! Another administrator may change the cluster while a form is open. Blocks are then merged. Any other form comes back
-//! with its input, below the present settings.
+//! Another administrator may change the cluster while a form is open. So only the fields that the user has changed are
+//! applied to the present settings, and the lines of the blocks are merged one by one.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::confirm::confirm_button_with;
-use super::form::{ConsoleForm, FormField};
+use super::form::{ConsoleForm, FormField, was};
 use super::gate::SubmittedForm;
 use super::layout::{ConsolePage, PageResult, PageVisit, action, see_other};
 use super::search::{ListQuery, link};
@@ -35,8 +35,6 @@ use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 
 const AT: &str = "/clusters";
-/// The hidden field with the blocks, or the registry's name, with which a form was filled in.
-const WAS: &str = "was";
 
 pub(super) async fn list(
     State(api): State<Api>,
@@ -95,9 +93,9 @@ pub(super) async fn show(
     } = operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
     Ok(visit.page(&ConsolePage {
         title: format!("Cluster {name}"),
-        actions: html! { @if visit.may(operations::clusters::remove) { (remove_button(&visit, (&name, version))) } },
-        main: html! { (facts(&settings)) (registries(&visit, (&name, version), &settings)) },
-        forms: html! { @if visit.may(operations::clusters::replace) { (forms(&visit, (&name, version), &settings)) } },
+        actions: html! { @if visit.may(operations::clusters::remove) { (remove_button(&visit, &name, version)) } },
+        main: html! { (facts(&settings)) (registries(&visit, &name, &settings)) },
+        forms: html! { @if visit.may(operations::clusters::replace) { (forms(&visit, &name, &settings)) } },
         ..ConsolePage::default()
     }))
 }
@@ -115,7 +113,7 @@ fn facts(cluster: &ClusterSettings) -> Markup {
             @for (what, rate) in directions {
                 div {
                     dt { (what) }
-                    dd { @if let Some(rate) = rate { (text::bytes(rate)) " per second" } @else { "no limit" } }
+                    dd { @if let Some(rate) = rate { (values::show_rate(rate)) } @else { "no limit" } }
                 }
             }
             div {
@@ -126,21 +124,15 @@ fn facts(cluster: &ClusterSettings) -> Markup {
     }
 }
 
-type ClusterVersion<'a> = (&'a str, i64);
-
-fn registries(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
+fn registries(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Markup {
     let may_change = visit.may(operations::clusters::replace);
     let name = |rule: &RegistryRule| {
-        let form = link(
-            &format!("{AT}/{}/registry", of.0),
-            "registry",
-            &rule.registry,
-        );
+        let form = link(&format!("{AT}/{of}/registry"), "registry", &rule.registry);
         html! { @if may_change { a href=(form) { (rule.registry) } } @else { (rule.registry) } }
     };
     let remove = |rule: &RegistryRule| {
-        let fields = html! { (version_field(of.1)) input type="hidden" name="registry" value=(rule.registry); };
-        let path = format!("{AT}/{}/registries/remove", of.0);
+        let fields = html! { input type="hidden" name="registry" value=(rule.registry); };
+        let path = format!("{AT}/{of}/registries/remove");
         html! { @if may_change { (confirm_button_with(visit, &path, "Remove", &rule.registry, &fields)) } }
     };
     let table = ConsoleTable::<RegistryRule>::new("Registries")
@@ -181,21 +173,17 @@ fn login(rule: &RegistryRule) -> String {
     text::list(&Vec::from_iter([user, ca, kept].into_iter().flatten()))
 }
 
-/// The hidden field with the version that a form is for.
-fn version_field(version: i64) -> Markup {
-    html! { input type="hidden" name="version" value=(version); }
-}
-
-fn remove_button(visit: &PageVisit, (name, version): ClusterVersion<'_>) -> Markup {
+fn remove_button(visit: &PageVisit, name: &str, version: i64) -> Markup {
     let button = match name {
         DEFAULT => "Reset the cluster",
         _ => "Remove the cluster",
     };
     let path = format!("{AT}/{name}/remove");
-    confirm_button_with(visit, &path, button, name, &version_field(version))
+    let version = html! { input type="hidden" name="version" value=(version); };
+    confirm_button_with(visit, &path, button, name, &version)
 }
 
-fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -> Markup {
+fn forms(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Markup {
     let parts = [
         ClusterPart::Registry,
         ClusterPart::Limits,
@@ -203,7 +191,7 @@ fn forms(visit: &PageVisit, of: ClusterVersion<'_>, cluster: &ClusterSettings) -
         ClusterPart::Members,
     ];
     // Every host that matches no other cluster belongs to the default one.
-    let has = |part: &ClusterPart| !matches!(part, ClusterPart::Members) || of.0 != DEFAULT;
+    let has = |part: &ClusterPart| !matches!(part, ClusterPart::Members) || of != DEFAULT;
     html! {
         h2 { "Change" }
         @for part in parts.into_iter().filter(has) {
@@ -271,11 +259,10 @@ pub(super) async fn edit_registry(
     Path(name): Path<String>,
     Query(RegistryQuery { registry }): Query<RegistryQuery>,
 ) -> PageResult {
-    let StoredCluster {
-        settings, version, ..
-    } = operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
+    let StoredCluster { settings, .. } =
+        operations::clusters::show(&api, visit.authorized()?, name.clone()).await?;
     rule_for(&settings, &registry).ok_or_else(|| Problem::no_such("registry", &registry))?;
-    let form = ClusterPart::Registry.form((&name, version), &settings, &registry);
+    let form = ClusterPart::Registry.form(&name, &settings, &registry);
     Ok(visit.page(&ConsolePage {
         title: format!("Registry {registry} of cluster {name}"),
         main: form.show(&visit, &SubmittedForm::default()),
@@ -285,7 +272,10 @@ pub(super) async fn edit_registry(
 
 /// Applies to `blocks` what the user has changed in the form's list.
 fn merge_blocks(blocks: &mut Vec<String>, submitted: &SubmittedForm) {
-    let (was, now) = (lines(submitted, WAS), lines(submitted, "blocked"));
+    let (was, now) = (
+        lines(submitted, &was("blocked")),
+        lines(submitted, "blocked"),
+    );
     let (before, after): (HashSet<_>, HashSet<_>) = (was.iter().collect(), now.iter().collect());
     blocks.retain(|it| !before.contains(it) || after.contains(it));
     blocks.extend(now.iter().filter(|it| !before.contains(it)).cloned());
@@ -466,25 +456,17 @@ impl ClusterPart {
     }
 
     /// `edited` is the registry whose settings fill the form.
-    fn form(
-        self,
-        (name, version): ClusterVersion<'_>,
-        cluster: &ClusterSettings,
-        edited: &str,
-    ) -> ConsoleForm {
-        let (part, fields, was) = match self {
-            Self::Members => ("members", members(cluster), String::new()),
-            Self::Limits => ("limits", limits(cluster), String::new()),
-            Self::Blocked => ("blocked", blocked(cluster), cluster.rules.blocked.join(" ")),
+    fn form(self, name: &str, cluster: &ClusterSettings, edited: &str) -> ConsoleForm {
+        let (part, fields) = match self {
+            Self::Members => ("members", members(cluster)),
+            Self::Limits => ("limits", limits(cluster)),
+            Self::Blocked => ("blocked", blocked(cluster)),
             Self::Registry | Self::NoRegistry => {
                 let rule = rule_for(cluster, edited).cloned().unwrap_or_default();
-                ("registries", registry(rule.clone()), rule.registry)
+                ("registries", registry(rule))
             }
         };
-        ConsoleForm::new(format!("{AT}/{name}/{part}"), "Save")
-            .hidden("version", version)
-            .hidden(WAS, was)
-            .with(fields)
+        ConsoleForm::editing(format!("{AT}/{name}/{part}")).with(fields)
     }
 
     fn change(
@@ -492,43 +474,59 @@ impl ClusterPart {
         submitted: &SubmittedForm,
         cluster: &mut ClusterSettings,
     ) -> Result<RegistryPasswords, Problem> {
-        let mut passwords = RegistryPasswords::default();
+        let edited = submitted.get(&was("registry"));
+        let merged = &self.form("", cluster, edited).apply(submitted);
         match self {
-            Self::Members => (cluster.position, cluster.members) = members_of(submitted)?,
+            Self::Members => (cluster.position, cluster.members) = members_of(merged)?,
             Self::Limits => {
                 let limits = &mut cluster.rules.limits;
-                limits.upload = rate(submitted, "upload", limits.upload)?;
-                limits.download = rate(submitted, "download", limits.download)?;
-                limits.upstream = rate(submitted, "upstream", limits.upstream)?;
+                limits.upload = rate(merged, "upload", limits.upload)?;
+                limits.download = rate(merged, "download", limits.download)?;
+                limits.upstream = rate(merged, "upstream", limits.upstream)?;
             }
             Self::Blocked => merge_blocks(&mut cluster.rules.blocked, submitted),
-            Self::Registry => {
-                let rule = registry_of(submitted)?;
-                if rule_for(cluster, &rule.registry).is_some()
-                    && !submitted.get(WAS).eq_ignore_ascii_case(&rule.registry)
-                {
-                    let why = format!(
-                        "{} has settings already. To change them, click its name in the table.",
-                        rule.registry
-                    );
-                    return Err(Problem::new(StatusCode::CONFLICT, why));
-                }
-                let password = submitted.raw("password");
-                if !password.is_empty() {
-                    passwords = RegistryPasswords::one(&rule.registry, password);
-                }
-                let upstreams = &mut cluster.rules.upstreams;
-                upstreams.retain(|known| !known.registry.eq_ignore_ascii_case(&rule.registry));
-                upstreams.push(rule);
+            // The registry is new, or has been removed since the form was opened.
+            Self::Registry if rule_for(cluster, edited).is_none() => {
+                return set_rule(cluster, edited, submitted);
             }
+            Self::Registry => return set_rule(cluster, edited, merged),
             Self::NoRegistry => {
                 let registry = submitted.get("registry");
                 let upstreams = &mut cluster.rules.upstreams;
                 upstreams.retain(|known| known.registry != registry);
             }
         }
-        Ok(passwords)
+        Ok(RegistryPasswords::default())
     }
+}
+
+/// Replaces the rule of the registry `edited`, even under another name, or adds a rule.
+fn set_rule(
+    cluster: &mut ClusterSettings,
+    edited: &str,
+    submitted: &SubmittedForm,
+) -> Result<RegistryPasswords, Problem> {
+    let rule = registry_of(submitted)?;
+    if rule_for(cluster, &rule.registry).is_some() && !edited.eq_ignore_ascii_case(&rule.registry) {
+        let why = format!(
+            "{} has settings already. To change them, click its name in the table.",
+            rule.registry
+        );
+        return Err(Problem::new(StatusCode::CONFLICT, why));
+    }
+    let passwords = match submitted.raw("password") {
+        password if password.is_empty() => RegistryPasswords::default(),
+        password => RegistryPasswords::one(&rule.registry, password),
+    };
+    let rules = &mut cluster.rules.upstreams;
+    match rules
+        .iter_mut()
+        .find(|it| it.registry.eq_ignore_ascii_case(edited))
+    {
+        Some(known) => *known = rule,
+        None => rules.push(rule),
+    }
+    Ok(passwords)
 }
 
 async fn change(
@@ -536,43 +534,26 @@ async fn change(
     api: Api,
     visit: PageVisit,
     name: String,
-    mut submitted: SubmittedForm,
+    submitted: SubmittedForm,
 ) -> PageResult {
     let changed = async {
-        let version = match part {
-            ClusterPart::Blocked => {
-                operations::clusters::show(&api, visit.authorized()?, name.clone())
-                    .await?
-                    .version
-            }
-            _ => submitted.number("version")?,
-        };
-        let change = ResourceChange::in_path(&visit.caller, &name, Some(version))?;
-        operations::clusters::edit(&api, visit.authorized()?, &change, |cluster| {
+        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+        operations::clusters::edit(&api, visit.authorized()?, change, |cluster| {
             part.change(&submitted, cluster)
         })
         .await
     };
-    let Err(mut problem) = changed.await else {
+    let Err(problem) = changed.await else {
         return Ok(see_other(&format!("{AT}/{name}")));
     };
     let found = operations::clusters::show(&api, visit.authorized()?, name.clone());
-    let Ok(StoredCluster {
-        settings, version, ..
-    }) = found.await
-    else {
+    let Ok(StoredCluster { settings, .. }) = found.await else {
         return Err(problem);
     };
-    if problem.status() == StatusCode::PRECONDITION_FAILED {
-        let why = "Someone has changed this cluster since the form was opened. Its present settings are below. Check your input against them, and save again.";
-        problem = Problem::new(problem.status(), why);
-        submitted.forget("version");
-    }
-    let of = (&*name, version);
-    let form = part.form(of, &settings, submitted.get(WAS));
+    let form = part.form(&name, &settings, submitted.get(&was("registry")));
     let page = ConsolePage {
         title: format!("{} of cluster {name}", part.title()),
-        main: html! { (facts(&settings)) (registries(&visit, of, &settings)) (form.show(&visit, &submitted)) },
+        main: html! { (facts(&settings)) (registries(&visit, &name, &settings)) (form.show(&visit, &submitted)) },
         ..ConsolePage::default()
     };
     Ok(visit.rejected(&problem, page))

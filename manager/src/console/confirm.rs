@@ -27,7 +27,7 @@ const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
     ConfirmedAction {
         path: "/users/{name}/remove",
         title: "Remove the account {}",
-        result: "Its sessions and tokens end at once.",
+        result: "Its sessions and tokens end at once. The pins, schedules and webhooks that it has created go on.",
     },
     ConfirmedAction {
         path: "/tokens/{id}/revoke",

@@ -61,6 +61,11 @@ if (main) follow(main);
 const result = document.querySelector("[data-result-of]");
 if (result) history.replaceState(null, "", result.dataset.resultOf);
 
+// A manager carries out a repeated form only once, but the second click may reach another replica.
+addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
+});
+
 // The link of a first start has its secret behind "#", where no server and no log sees it.
 const secret = document.querySelector("input[data-fragment]");
 if (secret && location.hash.length > 1) {

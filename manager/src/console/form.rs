@@ -1,9 +1,21 @@
 //! Forms, described as data: a form that was rejected comes back with what was typed in it.
+//!
+//! Another administrator may change an object while a form for it is open. So such a form also sends the values with which it
+//! was filled in, and only the fields that its user has changed are [applied](ConsoleForm::apply).
 
 use maud::{Markup, html};
 
 use super::gate::SubmittedForm;
 use super::layout::PageVisit;
+use super::submissions::FORM_ID;
+
+/// What browsers send for a checked checkbox.
+const CHECKED: &str = "on";
+
+/// The hidden field with the value that the field `name` was filled in with.
+pub(super) fn was(name: &str) -> String {
+    format!("was-{name}")
+}
 
 /// A form that is sent with POST.
 #[derive(Debug)]
@@ -12,6 +24,7 @@ pub(super) struct ConsoleForm {
     button: String,
     hidden: Vec<(&'static str, String)>,
     fields: Vec<FormField>,
+    edits: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -54,7 +67,27 @@ impl ConsoleForm {
             button: button.into(),
             hidden: Vec::new(),
             fields: Vec::new(),
+            edits: false,
         }
+    }
+
+    /// A form that changes an existing object.
+    pub(super) fn editing(action: impl Into<String>) -> Self {
+        Self {
+            edits: true,
+            ..Self::new(action, "Save")
+        }
+    }
+
+    /// `submitted`, with this form's present values in the fields that the user has not changed.
+    pub(super) fn apply(&self, submitted: &SubmittedForm) -> SubmittedForm {
+        let mut merged = submitted.clone();
+        for field in self.fields.iter().filter(|it| !it.is_password()) {
+            if !field.is_changed(submitted) {
+                merged.set(field.name, &field.value);
+            }
+        }
+        merged
     }
 
     pub(super) fn hidden(mut self, name: &'static str, value: impl ToString) -> Self {
@@ -73,6 +106,11 @@ impl ConsoleForm {
             // After Back, a browser would put old input beside the hidden fields of a newer page.
             form.fields method="post" action=(self.action) autocomplete="off" {
                 (visit.csrf())
+                input type="hidden" name=(FORM_ID) value=(crate::random::hexadecimal::<16>());
+                @for field in self.fields.iter().filter(|it| self.edits && !it.is_password()) {
+                    @let name = was(field.name);
+                    input type="hidden" name=(name) value=(submitted.sent(&name).unwrap_or(&field.value));
+                }
                 @for (name, value) in &self.hidden {
                     input type="hidden" name=(name) value=(submitted.sent(name).unwrap_or(value));
                 }
@@ -167,7 +205,25 @@ impl FormField {
         self
     }
 
+    fn is_password(&self) -> bool {
+        matches!(self.input, FormInput::Password { .. })
+    }
+
+    pub(super) fn is_changed(&self, submitted: &SubmittedForm) -> bool {
+        // Browsers do not send unchecked checkboxes.
+        let is_sent =
+            submitted.sent(self.name).is_some() || matches!(self.input, FormInput::Checkbox);
+        let before = submitted.get(&was(self.name));
+        is_sent && !submitted.get(self.name).lines().eq(before.lines())
+    }
+
+    /// A password is never sent back. If the field stayed optional, the next try would keep the old one without a notice.
     fn show(&self, submitted: &SubmittedForm) -> Markup {
+        if self.is_password() && !self.required && !submitted.raw(self.name).is_empty() {
+            let again = self.clone().required();
+            let again = again.hint("The password was not saved. Type it again.");
+            return again.show(submitted);
+        }
         let Self {
             name,
             label,
@@ -179,10 +235,9 @@ impl FormField {
         let described = format!("{name}-hint");
         let hint = (!self.hint.is_empty()).then_some(&described);
         if matches!(self.input, FormInput::Checkbox) {
-            // Browsers do not send unchecked checkboxes.
             return html! {
                 label.tick for=(name) {
-                    input id=(name) name=(name) type="checkbox" checked[submitted.sent(name).is_some() || submitted.is_empty() && !self.value.is_empty()] aria-describedby=[hint];
+                    input id=(name) name=(name) type="checkbox" checked[submitted.get(name) == CHECKED || submitted.is_empty() && !self.value.is_empty()] aria-describedby=[hint];
                     " " (label)
                 }
                 (self.hint_below())

@@ -45,9 +45,8 @@ impl SubmittedForm {
         self.0.is_empty()
     }
 
-    /// Lets the form show its own value in this field.
-    pub(super) fn forget(&mut self, name: &str) {
-        self.0.remove(name);
+    pub(super) fn set(&mut self, name: &str, value: &str) {
+        self.0.insert(name.to_owned(), value.to_owned());
     }
 
     /// All fields as typed.
@@ -125,7 +124,8 @@ pub(super) async fn authorize(
             let entitlement = caller
                 .as_ref()
                 .map(|it| access::Entitlement::new(&api, request.headers(), it));
-            let response = timeout(RESPONSE_TIMEOUT, next.run(request)).await;
+            let response = api.submissions.run_once(request, next, &api.shutdown);
+            let response = timeout(RESPONSE_TIMEOUT, response).await;
             let response = response.unwrap_or_else(|_| access::timeout_problem().into_response());
             let response = match response.extensions().get() {
                 Some(problem) => layout::problem(caller.as_ref(), problem),

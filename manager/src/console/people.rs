@@ -103,8 +103,7 @@ async fn page_of(
     submitted: &SubmittedForm,
 ) -> Result<ConsolePage, Problem> {
     let user = operations::people::show(api, visit.authorized()?, name.to_owned()).await?;
-    let form = ConsoleForm::new(format!("/users/{name}"), "Save")
-        .hidden("version", user.version)
+    let form = ConsoleForm::editing(format!("/users/{name}"))
         .with([role(user.role), password("New password")]);
     Ok(ConsolePage {
         title: name.to_owned(),
@@ -133,13 +132,17 @@ pub(super) async fn change(
     Extension(submitted): Extension<SubmittedForm>,
 ) -> PageResult {
     let changed = async {
-        let change =
-            ResourceChange::in_path(&visit.caller, &name, Some(submitted.number("version")?))?;
+        let change = ResourceChange::in_path(&visit.caller, &name, None)?;
+        let has_new_role = role(UserRole::Viewer).is_changed(&submitted);
         let wanted = ChangedUser {
-            role: Some(submitted.parse("role")?),
+            role: has_new_role.then(|| submitted.parse("role")).transpose()?,
             password: Some(submitted.raw("password")).filter(|password| !password.is_empty()),
         };
-        operations::people::change(&api, visit.authorized()?, change, wanted).await
+        // Even an empty change would end the account's sessions.
+        if wanted.role.is_some() || wanted.password.is_some() {
+            operations::people::change(&api, visit.authorized()?, change, wanted).await?;
+        }
+        Ok::<_, Problem>(())
     };
     let Err(problem) = changed.await else {
         return Ok(see_other("/users"));

@@ -196,6 +196,28 @@ async fn a_token_is_made_and_revoked_with_forms() {
     let revoked = browser.confirm("/tokens", action, &[]).await;
     assert_eq!((revoked.status, revoked.to.as_str()), (303, "/tokens"));
     assert!(!browser.page("/tokens").await.contains("&lt;ci&gt;"));
+    let admin = Browser::of(&fixture, "admin").await;
+    let audit = admin.page("/audit?action=token.revoke").await;
+    assert!(audit.contains("co of operator"), "{audit}");
+}
+
+#[tokio::test]
+async fn a_form_that_is_sent_twice_creates_one_token_and_shows_it_both_times() {
+    let fixture = ApiFixture::with(&[]).await;
+    let browser = Browser::of(&fixture, "operator").await;
+    let hidden = hidden(&browser.page("/new/token").await, "/tokens");
+    let typed = [("label", "twice"), ("role", "viewer"), ("life", "86400")];
+    let fields = hidden.iter().map(|(name, value)| (&**name, &**value));
+    let fields = Vec::from_iter(fields.chain(typed));
+    let headers = [("cookie", browser.cookie.as_str())];
+    let submit = || send(&fixture, "POST", "/tokens", &headers, &fields);
+    let (first, second) = tokio::join!(submit(), submit());
+    assert!(first.text.contains("darner_pat_"), "{first:?}");
+    assert_eq!([&second.text, &submit().await.text], [&first.text; 2]);
+    let count = async || browser.page("/tokens").await.matches(">twice<").count();
+    assert_eq!(count().await, 1);
+    browser.fill("/new/token", "/tokens", &typed).await;
+    assert_eq!(count().await, 2, "a new form creates another token");
 }
 
 #[tokio::test]
@@ -353,13 +375,34 @@ async fn accounts_are_managed_by_administrators() {
         .fill("/users/bob", "/users/bob", &[("role", "operator")])
         .await;
     assert_eq!(changed.to, "/users", "{changed:?}");
+    // Another administrator opened the form before that, and sets only a password.
+    let old = |password| {
+        [
+            ("was-role", "viewer"),
+            ("role", "viewer"),
+            ("password", password),
+        ]
+    };
+    let refused = browser
+        .fill("/users/bob", "/users/bob", &old("short"))
+        .await;
+    assert!(
+        refused.text.contains("type=\"password\" required"),
+        "{refused:?}"
+    );
+    let changed = browser
+        .fill("/users/bob", "/users/bob", &old(PASSWORD))
+        .await;
+    assert_eq!(changed.to, "/users", "{changed:?}");
+    assert!(browser.page("/users?role=operator").await.contains("bob"));
     let removed = browser
         .confirm("/users/bob", "/users/bob/remove", &[])
         .await;
     assert_eq!(removed.to, "/users");
     assert!(!browser.page("/users").await.contains("bob"));
-    let audit = browser.page("/audit").await;
-    for action in ["user.create", "user.change", "user.remove"] {
+    let today = &darner_api::pulls::views::utc_text(darner_service::clock::now_ms())[..10];
+    let audit = browser.page(&format!("/audit?until={today}")).await;
+    for action in ["user.create", "role viewer → operator", "user.remove"] {
         assert!(audit.contains(action), "{action}");
     }
     let short = [("name", "eve"), ("role", "viewer"), ("password", "short")];
@@ -491,19 +534,17 @@ async fn cluster_settings_are_changed_part_by_part() {
     }
     let before = stored().await;
     assert_eq!(before.settings.rules.blocked.len(), 2);
-    // A form from a page that was loaded before another change comes back with its input, and can then be saved.
-    let conflict = fill("limits", &[("version", "1"), ("upload", "7 MB/s")]).await;
-    assert_eq!(conflict.status, 412);
-    let version = format!("name=\"version\" value=\"{}\"", before.version);
-    assert!(
-        conflict.text.contains("value=\"7 MB/s\"")
-            && !conflict.text.contains("name=\"version\" value=\"1\"")
-            && conflict.text.contains(&version)
+    // A form from a page that was loaded before the upload was limited leaves that limit alone.
+    let old = [("was-upload", ""), ("upload", ""), ("download", "7 MB/s")];
+    assert_eq!(fill("limits", &old).await.status, 303);
+    let limits = stored().await.settings.rules.limits;
+    assert_eq!(
+        (limits.upload, limits.download),
+        (Some(3 << 19), Some(7_000_000))
     );
     // Blocks from such a page are merged with those of the other administrator.
     let old = [
-        ("version", "1"),
-        ("was", "quay.io/*"),
+        ("was-blocked", "quay.io/*"),
         ("blocked", "# new\r\nghcr.io/bad/* # why"),
     ];
     assert_eq!(fill("blocked", &old).await.status, 303);
@@ -533,6 +574,22 @@ async fn cluster_settings_are_changed_part_by_part() {
     ] {
         assert!(form.contains(part), "{part}: {form}");
     }
+    // A new name moves the other settings, and an unchecked box clears its setting.
+    let renamed = browser
+        .fill(&own, &action, &[("registry", "q.example")])
+        .await;
+    assert_eq!(renamed.status, 303, "{renamed:?}");
+    let [rule] = &stored().await.settings.rules.upstreams[..] else {
+        panic!("the old name has stayed");
+    };
+    assert_eq!(
+        (
+            &*rule.registry,
+            rule.tag_ttl_seconds,
+            rule.keep_private_on_node
+        ),
+        ("q.example", Some(420), false)
+    );
     let confirm = async |part: &str| browser.confirm(page, &format!("{page}/{part}"), &[]).await;
     confirm("registries/remove").await;
     assert!(!browser.page(page).await.contains("r.example"));

@@ -13,6 +13,9 @@ use super::roles::{Admin, Viewer};
 use crate::clusters::ClusterError;
 use crate::clusters::passwords::RegistryPasswords;
 
+/// How often an edit is tried while other changes overtake it.
+const MAX_EDITS: usize = 5;
+
 /// Clusters; hosts that match no other belong to `default`, which always exists
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters", tag = "cluster", params(Page),
     responses((status = 200, body = List<StoredCluster>))))]
@@ -135,16 +138,25 @@ async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
     found.ok_or_else(|| Problem::no_such("cluster", name.as_str()))
 }
 
-/// Changes a part of a cluster.
+/// Changes a part of a cluster's present settings. If another change comes in between, `edit` is applied to its result.
 pub(crate) async fn edit(
     api: &Api,
     _: Admin,
-    change: &ResourceChange,
-    edit: impl FnOnce(&mut ClusterSettings) -> Result<RegistryPasswords, Problem>,
+    mut change: ResourceChange,
+    edit: impl Fn(&mut ClusterSettings) -> Result<RegistryPasswords, Problem>,
 ) -> Result<(), Problem> {
-    let mut settings = get_or_404(api, &change.name).await?.settings;
-    let passwords = edit(&mut settings)?;
-    put(api, change, &settings, passwords).await
+    let mut tries = 1;
+    loop {
+        let mut stored = get_or_404(api, &change.name).await?;
+        let passwords = edit(&mut stored.settings)?;
+        change.expected = Some(stored.version);
+        match put(api, &change, &stored.settings, passwords).await {
+            Err(it) if it.status() == StatusCode::PRECONDITION_FAILED && tries < MAX_EDITS => {
+                tries += 1;
+            }
+            result => return result,
+        }
+    }
 }
 
 impl From<ClusterError> for Problem {

@@ -141,6 +141,7 @@ pub async fn change(
     if checked != AccountOutcome::Applied {
         return Ok(checked);
     }
+    let before = tx.row(select(name), account).await?.map(|it| it.role);
     let sql = "UPDATE account SET role = COALESCE($2, role),
         password = COALESCE($3, password), version = version + 1 WHERE name = $1";
     let (name, role) = (name.as_str(), change.role.map(|it| it.as_str().to_owned()));
@@ -148,7 +149,9 @@ pub async fn change(
         .await?;
     tx.run(statement!("DELETE FROM session WHERE account = $1", name))
         .await?;
-    let role = role.map(|role| format!("role {role}"));
+    let role = role
+        .zip(before)
+        .map(|(role, before)| format!("role {} → {role}", before.as_str()));
     let password = change.password.map(|_| "password".to_owned());
     let detail: Vec<_> = role.into_iter().chain(password).collect();
     audit::add(&mut tx, actor, "user.change", name, &detail.join(", ")).await?;

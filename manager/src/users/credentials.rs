@@ -206,11 +206,19 @@ pub async fn revoke(
         UserRole::Viewer | UserRole::Operator => caller.account.to_string(),
     };
     let mut tx = database.begin().await?;
-    let sql = "DELETE FROM token WHERE id = $1 AND ($2 = '' OR account = $2)";
-    if tx.run(statement!(sql, id, own)).await? == 0 {
+    let sql =
+        "DELETE FROM token WHERE id = $1 AND ($2 = '' OR account = $2) RETURNING label, account";
+    let described = |row: &AnyRow| {
+        Ok(format!(
+            "{} of {}",
+            text(row, "label")?,
+            text(row, "account")?
+        ))
+    };
+    let Some(detail) = tx.row(statement!(sql, id, own), described).await? else {
         return Ok(false);
-    }
-    audit::add(&mut tx, &caller.actor(), "token.revoke", id, "").await?;
+    };
+    audit::add(&mut tx, &caller.actor(), "token.revoke", id, &detail).await?;
     tx.commit().await?;
     Ok(true)
 }

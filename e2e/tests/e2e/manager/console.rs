@@ -4,6 +4,7 @@
 //! These tests make the pictures in the documentation:
 //! `DARNER_WRITE_SCREENSHOTS=1 ./test e2e:console`.
 
+mod forms;
 mod pulls;
 mod timed;
 
