@@ -17,7 +17,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use darner_service::secret::Secret;
@@ -56,7 +56,7 @@ pub use members::LAST_SEEN_STEP;
 const FILE: &str = "manager.db";
 /// Size of the connection pool: API requests and the few tasks of this process. SQLite has one
 /// writer at a time in any case.
-const CONNECTIONS: u32 = 8;
+pub(crate) const CONNECTIONS: u32 = 8;
 
 /// Timeout of a series of statements. If the database's host disappears, its connections would stay
 /// open for a quarter of an hour; PostgreSQL itself cancels statements long before this.
@@ -88,6 +88,8 @@ struct DatabaseShared {
     write_queue: Arc<Mutex<()>>,
     /// Notified when a statement has failed.
     failed: Notify,
+    /// The last write or test of the members' writer has failed, or takes too long.
+    is_failing: AtomicBool,
     errors: Counter,
 }
 
@@ -174,6 +176,7 @@ impl ManagerDatabase {
                 reopen_count: AtomicU64::new(0),
                 write_queue: Arc::default(),
                 failed: Notify::new(),
+                is_failing: AtomicBool::new(false),
                 errors,
             }),
         })
@@ -221,7 +224,7 @@ impl ManagerDatabase {
         let permit = Arc::clone(&self.shared.write_queue).lock_owned();
         let permit = tokio::time::timeout(WRITE_QUEUE_TIMEOUT, permit).await;
         permit.map_err(|_| {
-            self.shared.errors.inc();
+            self.timed_out();
             DatabaseError::Busy { name: self.name() }
         })
     }
@@ -248,7 +251,7 @@ impl ManagerDatabase {
         tokio::time::timeout(QUERY_TIMEOUT, work)
             .await
             .unwrap_or_else(|_| {
-                self.shared.errors.inc();
+                self.timed_out();
                 let name = self.name();
                 Err(DatabaseError::Lost { name }.into())
             })
@@ -272,6 +275,20 @@ impl ManagerDatabase {
             name: self.name(),
             source,
         }
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.shared.is_failing.load(Ordering::Relaxed)
+    }
+
+    fn set_failing(&self, is_failing: bool) {
+        self.shared.is_failing.store(is_failing, Ordering::Relaxed);
+    }
+
+    /// Notes that a caller has stopped waiting, so that the database is tested.
+    pub(crate) fn timed_out(&self) {
+        self.shared.errors.inc();
+        self.shared.failed.notify_one();
     }
 
     /// Waits until any statement has failed.

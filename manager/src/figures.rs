@@ -262,6 +262,11 @@ impl CounterBoard {
         self.registries.keys()
     }
 
+    /// When this manager last heard of a read from the registry that succeeded.
+    pub fn last_success_ms(&self, registry: &RegistryPattern) -> Option<u64> {
+        self.registries.get(registry)?.reads.succeeded_ms
+    }
+
     /// The latest error of a registry, and the node that reported it.
     pub fn last_error(&self, registry: &RegistryPattern) -> Option<&(HostId, FailedRead)> {
         self.registries.get(registry)?.last_error.as_ref()

@@ -180,7 +180,15 @@ impl PullHistory {
         };
         match tokio::time::timeout(TRAFFIC_TIMEOUT, read).await {
             Ok(Ok(week)) => week,
-            _ => WeekTraffic::empty(now_ms()),
+            unread => {
+                if unread.is_err() {
+                    self.database.timed_out();
+                }
+                WeekTraffic {
+                    is_unread: true,
+                    ..WeekTraffic::empty(now_ms())
+                }
+            }
         }
     }
 

@@ -94,6 +94,8 @@ named_enum! {
         Refused = "refused",
         /// The mirror left the pull to the registry.
         Bypassed = "bypassed",
+        /// The node stopped reporting while the pull ran. The client may have finished it at the registry.
+        Unknown = "unknown",
     }
 }
 

@@ -204,10 +204,17 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     let overview: WithJson<Overview> = api.client.get(OVERVIEW).await?;
     let is_healthy = overview.is("/health", ClusterHealth::Ok);
     // These need the database, whose failure the overview reports.
-    let savings = api.client.get::<Savings>("/api/v1/savings?limit=1").await;
+    let (savings, bypasses) = tokio::join!(
+        api.client.get::<Savings>("/api/v1/savings?limit=1"),
+        api.client.get("/api/v1/bypasses?limit=5")
+    );
+    // If it began to fail only afterwards, "ok" would be wrong.
+    let savings = match savings {
+        Err(error) if is_healthy => return Err(error),
+        savings => savings,
+    };
     let sums = savings.as_ref().map(|it| it.total).unwrap_or_default();
     let since = savings.as_ref().ok().map(|it| utc_text(it.since_ms));
-    let bypasses = api.client.get("/api/v1/bypasses?limit=5").await;
     let status = ClusterStatus {
         overview,
         healthy: is_healthy,

@@ -116,6 +116,7 @@ impl Entitlement {
 }
 
 pub(crate) fn timeout_problem() -> Problem {
+    tracing::warn!("a request has timed out, probably because the database does not answer");
     Problem::unavailable("the manager's database does not answer; pulls go on")
 }
 

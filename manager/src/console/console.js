@@ -23,35 +23,65 @@ function become(old, fresh) {
   have.slice(want.length).forEach((child) => child.remove());
 }
 
+// The manager sends an event at least every five seconds.
+const SILENCE_MS = 15000;
+// Each stream ends after a minute, and the next one begins a second later.
+const RECONNECT_MS = 5000;
+
 function follow(main) {
-  const source = new EventSource(location.href);
   const state = document.getElementById("state");
-  let lost;
-  source.addEventListener("main", (event) => {
+  const warning = Object.assign(document.createElement("p"), { id: "stale", role: "alert" });
+  let source, silence, lost;
+  let heardAt = new Date();
+
+  function expectEvent() {
+    clearTimeout(silence);
     clearTimeout(lost);
     lost = undefined;
-    const fresh = document.createElement("template");
-    fresh.innerHTML = event.data;
-    const holder = main.cloneNode(false);
-    holder.append(fresh.content);
-    become(main, holder);
-    if (state) state.textContent = "Live";
-  });
-  source.addEventListener("end", () => {
-    source.close();
-    if (state) state.textContent = "Ended";
-  });
-  source.onerror = () => {
-    // Each stream ends after a minute, and the next one begins a second later.
-    lost ??= setTimeout(() => {
-      for (const banner of main.querySelectorAll(".health")) {
-        banner.className = "health warning";
-        banner.textContent = "The manager does not answer, so the cluster's state is unknown.";
-      }
-    }, 5000);
-    if (state) state.textContent = source.readyState === EventSource.CLOSED ? "Not live: load the page again" : "Connecting";
-  };
+    silence = setTimeout(warn, SILENCE_MS);
+  }
+
+  function heard() {
+    heardAt = new Date();
+    warning.remove();
+    state.textContent = "Live";
+    expectEvent();
+  }
+
+  function warn() {
+    warning.textContent = `The manager has not updated this page since ${heardAt.toLocaleTimeString()}, so it may be out of date.`;
+    main.before(warning);
+    state.textContent = "Not live";
+    for (const banner of main.querySelectorAll(".health:not(.answer)")) {
+      banner.className = "health warning";
+      banner.textContent = "The manager does not answer, so the present state is unknown.";
+    }
+    // A new stream begins with the whole main part, which restores the banners.
+    connect();
+  }
+
+  function connect() {
+    source?.close();
+    source = new EventSource(location.href);
+    expectEvent();
+    source.addEventListener("main", (event) => {
+      const fresh = document.createElement("template");
+      fresh.innerHTML = event.data;
+      const holder = main.cloneNode(false);
+      holder.append(fresh.content);
+      become(main, holder);
+      heard();
+    });
+    source.addEventListener("unchanged", heard);
+    source.onerror = () => {
+      lost ??= setTimeout(warn, RECONNECT_MS);
+      if (!warning.isConnected) state.textContent = "Connecting";
+    };
+  }
+
+  connect();
   addEventListener("pagehide", () => source.close());
+  addEventListener("pageshow", (event) => event.persisted && connect());
 }
 
 const main = document.querySelector("[data-live]");

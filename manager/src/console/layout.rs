@@ -13,7 +13,7 @@ use super::icons::Icon;
 use super::menu;
 use super::search::ListQuery;
 use crate::operations::Api;
-use crate::operations::live::LiveState;
+use crate::operations::live::{LiveState, PAGE_EVENT};
 use crate::operations::problem::Problem;
 use crate::operations::roles::{Authorized, Operation, role_of};
 use crate::users::credentials::{ApiCaller, ApiCredential};
@@ -175,7 +175,12 @@ impl PageVisit {
         let (api, streams) = (api.clone(), &api.streams);
         let render_main = move || {
             let rendered = render(api.clone(), self.clone(), true);
-            async move { Ok(LiveState::of("main", rendered.await?.main.into_string())) }
+            async move {
+                Ok(LiveState::of(
+                    PAGE_EVENT,
+                    rendered.await?.main.into_string(),
+                ))
+            }
         };
         streams.follow(render_main).await
     }

@@ -11,6 +11,7 @@ use super::layout::{BadgeTone, ConsolePage, PageResult, PageVisit, badge, banner
 use super::search::{Filter, ListQuery};
 use super::table::ConsoleTable;
 use super::text;
+use crate::membership::MemberKey;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
 use crate::sort;
@@ -22,9 +23,14 @@ pub(super) struct OutageSearch {
     name: Option<String>,
 }
 
-/// A page is updated twice a second, and a forecast visits every image on every node. So a visit computes it once.
-#[derive(Debug, Clone, Default)]
-struct ForecastOfVisit(Arc<OnceCell<OutageForecast>>);
+/// A page is updated twice a second, and a forecast visits every image on every node. So a visit computes it once, when the
+/// nodes have reported.
+#[derive(Debug, Clone)]
+struct ForecastOfVisit {
+    /// In a large cluster some node is always new, so nodes that arrive during the visit do not prolong the wait.
+    awaited: Arc<[MemberKey]>,
+    computed: Arc<OnceCell<OutageForecast>>,
+}
 
 impl ForecastOfVisit {
     async fn get(
@@ -36,7 +42,7 @@ impl ForecastOfVisit {
         let compute = || async {
             operations::outage::of_reported(api, visit.authorized()?, OutageQuery { name }).await
         };
-        self.0.get_or_try_init(compute).await
+        self.computed.get_or_try_init(compute).await
     }
 }
 
@@ -45,7 +51,10 @@ pub(super) async fn show(
     visit: PageVisit,
     listing: ListQuery<OutageSearch>,
 ) -> PageResult {
-    let forecast = ForecastOfVisit::default();
+    let forecast = ForecastOfVisit {
+        awaited: operations::images::unreported(&api).into(),
+        computed: Arc::default(),
+    };
     let render = move |api, visit, listing| page(api, visit, listing, forecast.clone());
     visit.search(&api, listing, render).await
 }
@@ -56,6 +65,18 @@ async fn page(
     listing: ListQuery<OutageSearch>,
     forecast: ForecastOfVisit,
 ) -> Result<ConsolePage, Problem> {
+    let page = ConsolePage {
+        title: "Registry outage".to_owned(),
+        filters: listing.filters(FILTERS),
+        ..ConsolePage::default()
+    };
+    if !forecast.computed.initialized()
+        && let Some(nodes) = operations::outage::missing_reports(&api, &forecast.awaited)
+    {
+        let why = html! { "After a restart, reports are missing: " (nodes) ". The forecast appears when they have arrived." };
+        let main = banner(BadgeTone::Calm, "Not known yet", &why);
+        return Ok(ConsolePage { main, ..page });
+    }
     let forecast = forecast
         .get(&api, &visit, listing.query.name.clone())
         .await?;
@@ -76,16 +97,14 @@ async fn page(
         .column("To do", |it| text::or_dash(it.remedy.as_ref()));
     let images = listing.page(&table, images)?;
     Ok(ConsolePage {
-        title: "Registry outage".to_owned(),
-        filters: listing.filters(FILTERS),
         main: html! {
             (banner(tone(forecast.verdict), "In a registry outage", &html! { (forecast.summary) "." }))
-            p { "This predicts a pull on a new node, without credentials, if the registries had failed when you loaded the page." }
+            p { "This predicts a pull on a new node, without credentials, if the registries failed now. It is renewed every minute." }
             @if !forecast.preloaded.is_empty() { p { strong { "Preloaded on all nodes, so not counted: " } (forecast.preloaded.join(", ")) } }
             @for warning in &forecast.warnings { p { strong { "Warning: " } (warning.text) } }
             (listing.draw(&table, &images, &html! { "No image matches." }))
         },
-        ..ConsolePage::default()
+        ..page
     })
 }
 

@@ -41,6 +41,7 @@ const FILTERS: &[Filter] = &[
             "failed",
             "refused",
             "bypassed",
+            "unknown",
         ],
     ),
     Filter::text("since", "Since (UTC)", "2h or 2026-07-01"),
@@ -122,7 +123,7 @@ pub(super) fn pull_table(
             @if record.kind == PullKind::Preheat { span.note { " preheat" } }
             @if let Some(pod) = pod.filter(|it| !it.is_empty()) { p.reason { (text::breakable(&pod)) } }
             @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
-            @else if record.outcome == PullOutcome::Failed { p.reason { (record.detail) } }
+            @else if record.outcome == PullOutcome::Unknown { p.reason { (record.detail) } }
         }
     };
     let table = ConsoleTable::<SizedPull>::new(caption)
@@ -317,7 +318,7 @@ fn tone(outcome: PullOutcome) -> BadgeTone {
     match outcome {
         PullOutcome::Running => BadgeTone::Busy,
         PullOutcome::Complete => BadgeTone::Good,
-        PullOutcome::Checked | PullOutcome::Cancelled => BadgeTone::Calm,
+        PullOutcome::Checked | PullOutcome::Cancelled | PullOutcome::Unknown => BadgeTone::Calm,
         PullOutcome::Refused | PullOutcome::Bypassed => BadgeTone::Warning,
         PullOutcome::Failed => BadgeTone::Bad,
     }

@@ -1000,3 +1000,43 @@ async fn a_wrong_filter_comes_back_in_its_form() {
         );
     }
 }
+
+#[tokio::test]
+async fn the_forecast_waits_for_the_reports_of_new_nodes() {
+    use crate::images::tests::{full_report, node};
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let browser = Browser::of(&fixture, "operator").await;
+    let page = browser.page("/outage").await;
+    assert!(page.contains("reports are missing"), "{page}");
+    assert!(!page.contains("In a registry outage"), "{page}");
+    let report = full_report(Vec::new(), Vec::new());
+    fixture.api.images.report(&node("m"), report);
+    assert!(
+        browser
+            .page("/outage")
+            .await
+            .contains("In a registry outage")
+    );
+}
+
+#[tokio::test]
+async fn the_overview_is_degraded_while_the_database_does_not_answer() {
+    use crate::operations::{overview::overview, roles::Authorized};
+    let hosts = [("m", MemberRole::Mirror), ("s", MemberRole::Scheduler)];
+    let fixture = ApiFixture::with(&hosts).await;
+    let api = &fixture.api;
+    let caller = crate::users::credentials::ApiCaller::of_local_socket().unwrap();
+    let health = async || {
+        let now = overview(api, Authorized::new(&caller).unwrap())
+            .await
+            .unwrap();
+        (json!(now.health), now.remarks.concat().contains("database"))
+    };
+    let mut taken = Vec::new();
+    for _ in 0..crate::database::CONNECTIONS {
+        taken.push(api.database.read().await.unwrap());
+    }
+    assert_eq!(health().await, (json!("degraded"), true));
+    drop(taken);
+    assert_eq!(health().await, (json!("ok"), false));
+}

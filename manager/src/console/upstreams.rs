@@ -100,7 +100,9 @@ fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
     }
     match (waits, upstream.remaining) {
         (true, _) | (_, Some(0)) => badge(BadgeTone::Warning, "rate limited"),
-        _ => badge(BadgeTone::Good, "reachable"),
+        _ if upstream.last_success_ms.is_some() => badge(BadgeTone::Good, "reachable"),
+        _ if upstream.last_error.is_some() => badge(BadgeTone::Warning, "reads fail"),
+        _ => badge(BadgeTone::Calm, "not known"),
     }
 }
 

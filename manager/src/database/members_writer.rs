@@ -111,6 +111,7 @@ impl MembersWriter {
             Ok(written) => written,
             Err(_) => {
                 part.degraded("the database does not answer; the manager runs from memory");
+                database.set_failing(true);
                 writing.await
             }
         }
@@ -139,6 +140,7 @@ impl MembersWriter {
             tracing::info!(name, "database works again");
         }
         (self.failing, self.needs_probe) = (false, false);
+        self.database.set_failing(false);
         match self.database.shortcoming().await {
             Some(shortcoming) => self.part.degraded(shortcoming),
             None => self.part.ready(),
@@ -155,6 +157,7 @@ impl MembersWriter {
             );
         }
         (self.failing, self.needs_probe) = (true, true);
+        self.database.set_failing(true);
         self.part.degraded(error);
         false
     }

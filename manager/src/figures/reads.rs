@@ -16,7 +16,7 @@ pub const REPORT_LAG_MS: u64 = 15_000;
 
 #[derive(Debug, Default)]
 pub(super) struct RegistryReads {
-    succeeded_ms: Option<u64>,
+    pub(super) succeeded_ms: Option<u64>,
     since_step: HashMap<HostId, NodeReads>,
     pub(super) failed: FailedReads,
 }

@@ -57,7 +57,7 @@ impl PullEvidence {
             _ if !RUNTIMES.contains(&product) => {}
             PullOutcome::Complete => self.last = Some(pull),
             PullOutcome::Checked => self.last = self.last.or(Some(pull)),
-            PullOutcome::Cancelled | PullOutcome::Failed => self.last = None,
+            PullOutcome::Cancelled | PullOutcome::Failed | PullOutcome::Unknown => self.last = None,
             PullOutcome::Refused => {}
         }
     }

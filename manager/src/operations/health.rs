@@ -1,7 +1,7 @@
 //! What an operator should know first: whether the cluster is well, and if not, why and what to do.
 //!
 //! The `kind` of the metric `darner_manager_problem` is `no_node`, `node_down`, `no_scheduler`, `process_degraded`, `registry_fails`,
-//! `registry_limits` or `unknown_imports`.
+//! `registry_limits`, `unknown_imports` or `database_fails`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -106,13 +106,18 @@ impl NodeCount {
     }
 }
 
-/// Everything that an operator should know, the worst first.
-pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<Finding> {
+/// Everything that an operator should know, the worst first. `has_read_failed` says that the caller has just failed to read the database.
+pub(crate) fn problems(api: &Api, visibility: Visibility, has_read_failed: bool) -> Vec<Finding> {
     let facts = api
         .members
         .with_state(|it| HealthFacts::new(it, visibility));
     let pending = api.mirror_pods.as_ref().map(|it| it.pending(now_ms()));
     let mut problems = member_problems(&facts, pending.as_deref(), has_gossip(api, &facts));
+    if has_read_failed || api.database.is_failing() {
+        let what = "the manager's database fails or does not answer, so figures are missing and changes fail; pulls go on";
+        let next = "see the manager's log, and check the database's disk or server";
+        problems.push(Finding::warning("database_fails", "", what).fix(next));
+    }
     api.counters.with_state(|board| {
         // A registry that is down comes before the nodes that cannot connect to it.
         problems.extend(registry_problems(

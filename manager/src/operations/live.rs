@@ -28,6 +28,11 @@ const MAX_STREAM_DURATION: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);
 /// Interval of keep-alive comments on a stream without events.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The event with the main part of a console's page.
+pub(crate) const PAGE_EVENT: &str = "main";
+/// Scripts do not see comments, which also go on while the state cannot be read. So a page that has not changed for this long
+/// gets the event `unchanged`. `console.js` warns after three such intervals.
+const UNCHANGED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The open streams. Clones share the limit.
 #[derive(Debug, Clone)]
@@ -95,6 +100,7 @@ impl EventStreams {
             ticks,
             pending: Vec::new(),
             sent: None,
+            sent_at: Instant::now(),
             ended: false,
             until: Instant::now() + MAX_STREAM_DURATION,
             shutdown: self.shutdown.clone(),
@@ -117,6 +123,7 @@ struct EventStream {
     pending: Vec<Event>,
     /// The data of the last event.
     sent: Option<String>,
+    sent_at: Instant,
     ended: bool,
     until: Instant,
     shutdown: ProcessShutdown,
@@ -131,7 +138,11 @@ impl EventStream {
             let lines = now.data.replace('\r', " ");
             let event = Event::default().event(now.name).data(lines).retry(RETRY);
             self.pending.push(event);
-            self.sent = Some(now.data);
+            (self.sent, self.sent_at) = (Some(now.data), Instant::now());
+        } else if now.name == PAGE_EVENT && self.sent_at.elapsed() >= UNCHANGED_INTERVAL {
+            self.pending
+                .push(Event::default().event("unchanged").data("-"));
+            self.sent_at = Instant::now();
         }
         if now.ended {
             self.pending.push(Event::default().event("end").data(""));

@@ -13,12 +13,13 @@ use darner_service::clock::now_ms;
 
 use super::Api;
 use super::health::unscheduled;
-use super::images::{MAX_NAME, visibility_of, wait_for_reports};
+use super::images::{MAX_NAME, unreported, visibility_of, wait_for_reports};
 use super::problem::Problem;
 use super::roles::Viewer;
 use crate::images::Visibility;
 use crate::images::outage::{BypassedImage, ForecastNode, ForecastQuestion, forecast_without};
 use crate::membership::MemberKey;
+use crate::membership::unheard::summarise;
 
 const BYPASSED_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
 /// The latest pulls of that time that are read.
@@ -36,6 +37,13 @@ pub(crate) async fn show(
 ) -> Result<OutageForecast, Problem> {
     wait_for_reports(api).await?;
     of_reported(api, caller, query).await
+}
+
+/// Those of the `awaited` nodes whose first reports are still due, in words.
+pub(crate) fn missing_reports(api: &Api, awaited: &[MemberKey]) -> Option<String> {
+    let mut nodes = unreported(api);
+    nodes.retain(|it| awaited.binary_search(it).is_ok());
+    summarise(nodes.iter().map(|it| ("outstanding", it.id.as_str())))
 }
 
 /// The forecast from the reports so far.

@@ -107,6 +107,8 @@ pub(crate) struct UpstreamInfo {
     pub(crate) window_seconds: Option<u64>,
     /// The latest error of any node, also if the registry works again. Missing and private images do not count.
     pub(crate) last_error: Option<UpstreamLastError>,
+    /// When the manager last heard of a read that succeeded, Unix time in ms; null if it has not since its start.
+    pub(crate) last_success_ms: Option<u64>,
     /// Reads that failed since the last one that succeeded; null if there are few.
     pub(crate) failing: Option<FailingReads>,
 }
@@ -273,7 +275,8 @@ async fn build_overview(api: &Api, visibility: Visibility) -> Overview {
                 unscheduled(membership),
             )
         });
-    let problems = Vec::from_iter(problems(api, visibility).into_iter().map(Into::into));
+    let problems = problems(api, visibility, week.is_unread);
+    let problems = Vec::from_iter(problems.into_iter().map(Into::into));
     let nodes = api.members.with_state(NodeCount::new);
     let sites = api.sites.sums(now_ms());
     api.counters.with_state(|board| {
@@ -372,6 +375,7 @@ fn upstream_infos(board: &CounterBoard, week: &WeekTraffic) -> Vec<UpstreamInfo>
                     at_ms: error.at_ms,
                     node: node.to_string(),
                 }),
+            last_success_ms: board.last_success_ms(registry),
             failing: board.failed_reads(registry).map(|failed| FailingReads {
                 reads: failed.count,
                 since_ms: failed.since_ms,

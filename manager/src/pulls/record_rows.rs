@@ -177,20 +177,22 @@ pub(super) async fn list(
         .map(|names| names.each_ref().map(|part| containing(part)));
     let fresh = now_ms.saturating_sub(RUNNING_EXPIRY_MS);
     let if_asked = |outcome| (filter.outcome == Some(outcome)).then_some([fresh]);
-    let outcome = filter.outcome.filter(|it| *it != PullOutcome::Failed);
+    let outcome = filter.outcome.filter(|it| *it != PullOutcome::Unknown);
     // The ring has an index.
     let ring = outcome.and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
     let conditions = visible(visibility, now_ms)
         .and_term("(name LIKE ? ESCAPE '!' OR name LIKE ? ESCAPE '!')", names)
-        .and_term("LOWER(node) = LOWER(?)", filter.node.as_ref().map(|it| [it.as_str()]))
+        .and_term(
+            "LOWER(node) = LOWER(?)",
+            filter.node.as_ref().map(|it| [it.as_str()]),
+        )
         .and("ring =", ring.map(|ring| ring.0))
-                .and("outcome =", outcome.map(PullOutcome::as_str))
+        .and("outcome =", outcome.map(PullOutcome::as_str))
         .and_term("reported_ms > ?", if_asked(PullOutcome::Running))
         .and_term(
-            "ring IN ('unserved', 'running') AND (outcome = 'failed' OR ring = 'running' AND reported_ms <= ?)",
-            if_asked(PullOutcome::Failed),
+            "ring = 'running' AND reported_ms <= ?",
+            if_asked(PullOutcome::Unknown),
         )
-
         .and_term(
             "ring <> 'checked' AND (ring <> 'running' OR bytes > 0 OR duration_ms >= ?)",
             filter.omits_checks.then_some([MAX_CHECK_MS]),

@@ -331,13 +331,17 @@ async fn a_pull_runs_until_it_ends_or_its_node_falls_silent() {
         writer.store(&[running], at).await.unwrap();
     }
     assert_eq!(ids(&history.running(Visibility::All).await.unwrap()), [2]);
-    let failed = PullFilter {
-        outcome: Some(PullOutcome::Failed),
-        ..PullFilter::default()
+    let with = async |outcome| {
+        let filter = PullFilter {
+            outcome: Some(outcome),
+            ..PullFilter::default()
+        };
+        history.list(Visibility::All, &filter, 9).await.unwrap()
     };
-    let failed = history.list(Visibility::All, &failed, 9).await.unwrap();
-    assert_eq!(ids(&failed), [1]);
-    assert!(failed[0].summary.starts_with("Interrupted after"));
+    assert_eq!(with(PullOutcome::Failed).await, []);
+    let unknown = with(PullOutcome::Unknown).await;
+    assert_eq!(ids(&unknown), [1]);
+    assert!(unknown[0].summary.starts_with("The outcome is unknown"));
 
     writer
         .store(&[report("a", 2, vec![record(2, "r.test/app")])], now_ms())

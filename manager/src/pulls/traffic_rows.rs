@@ -70,6 +70,8 @@ pub(crate) struct WeekTraffic {
     /// The start of the week, or of the count if that is later. Unix time in ms.
     pub(crate) since_ms: u64,
     pub(crate) by_name: HashMap<String, TrafficCounts>,
+    /// The database has not answered, so the counts are unknown.
+    pub(crate) is_unread: bool,
 }
 
 impl TrafficCounts {
@@ -145,6 +147,7 @@ impl WeekTraffic {
         Self {
             since_ms,
             by_name: HashMap::new(),
+            is_unread: false,
         }
     }
 

@@ -18,14 +18,14 @@ use crate::wire;
 pub(super) const MAX_NUMBER: u64 = 1 << 47;
 
 macro_rules! wire_enum {
-    ($name:ident: $($variant:ident),*) => {
+    ($name:ident: $($variant:ident),* $(; never sent: $local:ident)?) => {
         impl $name {
             fn to_wire(self) -> i32 {
-                match self { $(Self::$variant => wire::$name::$variant.into(),)* }
+                match self { $(Self::$variant => wire::$name::$variant.into(),)* $(Self::$local => wire::$name::Unspecified.into(),)? }
             }
 
             fn from_wire(number: i32) -> Result<Self, Invalid> {
-                let known = Self::ALL.iter().copied().find(|it| it.to_wire() == number);
+                let known = [$(Self::$variant),*].into_iter().find(|it| it.to_wire() == number);
                 known.ok_or_else(|| Invalid::new(stringify!($name), "is unknown"))
             }
         }
@@ -33,7 +33,7 @@ macro_rules! wire_enum {
 }
 
 wire_enum!(PullKind: Pull, Preheat);
-wire_enum!(PullOutcome: Running, Complete, Checked, Cancelled, Failed, Refused, Bypassed);
+wire_enum!(PullOutcome: Running, Complete, Checked, Cancelled, Failed, Refused, Bypassed; never sent: Unknown);
 wire_enum!(PullProblem: NotMirrored, NoCredentials, Busy, PassedOn, Blocked, Denied, NotFound, Unavailable, NotReady);
 wire_enum!(DiskItemKind: Image, Model, File, Layers);
 

@@ -21,6 +21,7 @@ use super::session::with_timeout;
 use super::sites::{SiteReports, SitesSource};
 use crate::beat;
 use crate::clock::now_ms;
+use crate::shutdown::ProcessShutdown;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// An idle node reports this often, which lets a restarted manager ask for its disk.
@@ -29,6 +30,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_SPREAD: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the manager to take the last reports.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a stopping process looks whether its pulls have ended.
+const END_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The mirror's side of the reports.
 pub trait PullsSource: fmt::Debug + Send + Sync {
@@ -37,6 +40,8 @@ pub trait PullsSource: fmt::Debug + Send + Sync {
 
     /// Ends the pulls that only wait for their clients' next requests.
     fn end_idle_pulls(&self);
+
+    fn has_running_pulls(&self) -> bool;
 }
 
 /// Links the mirror with the connection to the manager. Clones share the state.
@@ -108,13 +113,37 @@ impl<'a> PullsReporter<'a> {
         }
     }
 
-    /// Sends what is left before the process stops.
-    pub(super) async fn flush(&mut self) {
-        if let Some(source) = self.pulls.source.get() {
+    /// Sends what is left before the process stops. Returns whether pulls were still running.
+    pub(super) async fn flush(&mut self) -> bool {
+        let has_running = self.pulls.source.get().is_some_and(|source| {
             source.end_idle_pulls();
-        }
+            source.has_running_pulls()
+        });
         let all = async { while let Ok(true) = self.send().await {} };
         let _ = timeout(FLUSH_TIMEOUT, all).await;
+        has_running
+    }
+
+    /// A stopping mirror finishes its pulls. Without their last records, the manager would never learn how they have ended.
+    pub(super) async fn report_last_pulls(&mut self, shutdown: &ProcessShutdown) {
+        let pulls = self.pulls;
+        let Some(source) = pulls.source.get() else {
+            return;
+        };
+        let ended = async {
+            while source.has_running_pulls() && !shutdown.cancellation().is_cancelled() {
+                sleep(END_CHECK_INTERVAL).await;
+            }
+            // Cancelled responses need a moment to end.
+            if source.has_running_pulls() {
+                sleep(END_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = ended => {}
+            () = self.report() => {}
+        }
+        self.flush().await;
     }
 
     /// Sends a report if one is due. Returns whether more records or totals may be waiting.

@@ -129,8 +129,11 @@ impl ManagerSession {
                 () = shutdown.draining() => {}
                 _ = running => {}
             }
-            pulls.flush().await;
+            let has_running_pulls = pulls.flush().await;
             deregister(client, host).await;
+            if has_running_pulls {
+                pulls.report_last_pulls(&shutdown).await;
+            }
         })
     }
 }

@@ -753,3 +753,34 @@ fn the_console_shows_registries_and_nodes_that_fail() {
         take_screenshots(&mut browser, "down").await
     });
 }
+
+#[test]
+#[ignore = "./test extended: needs Chromium"]
+fn a_page_says_when_it_hears_nothing_from_the_manager() {
+    use rustix::process::Signal;
+    scene::run("console_silence", async |scene: &Scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
+        let browser = &mut Browser::start(scene).await?;
+        let site = log_in(browser, &cluster).await?;
+        // This page does not change, which is no silence.
+        browser.open(&format!("{site}/pins")).await?;
+        wait_until_live(browser).await?;
+        let watch = "new MutationObserver(() => window.warned ||= !!document.getElementById('stale')).observe(document.body, { childList: true, subtree: true }); true";
+        browser.evaluate(watch).await?;
+        tokio::time::sleep(std::time::Duration::from_secs(17)).await;
+        check(browser, "a quiet page stays live", "!window.warned").await?;
+
+        wait_for_health(browser, &site, "OK", "").await?;
+        wait_until_live(browser).await?;
+        cluster.manager.signal(Signal::STOP)?;
+        let warns = "document.getElementById('stale') !== null && document.getElementById('state').textContent === 'Not live' && !document.querySelector('.health.good')";
+        let warned = browser.until("the warning", warns).await;
+        let shot = take_screenshots(browser, "silent-manager").await;
+        cluster.manager.signal(Signal::CONT)?;
+        warned.and(shot)?;
+        let is_back = "!document.getElementById('stale') && document.querySelector('.health strong')?.textContent === 'OK'";
+        browser.until("the page to be live again", is_back).await?;
+        check_not_reloaded(browser).await
+    });
+}

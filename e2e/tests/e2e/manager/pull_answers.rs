@@ -602,3 +602,27 @@ fn a_viewer_loses_the_name_of_a_repository_for_as_long_as_it_is_private() {
         wait_for(&cluster.manager, paths.len()).await.map(drop)
     });
 }
+
+#[test]
+fn a_pull_that_a_stopping_mirror_finishes_is_complete() {
+    scene::run("answers_stopping", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = start(scene, &upstream, &["node-1"], |_, it| it).await?;
+        let (image, clients) = (&upstream.images.middle, cluster.clients()?);
+        let layer = image.largest()?;
+        upstream.throttle(Some(layer.size / 30));
+        let stop = async {
+            until(scene, "pulls", |it| it[0]["total_bytes"].as_u64() > Some(0)).await?;
+            cluster.mirrors[0].signal(rustix::process::Signal::TERM)?;
+            until(scene, "nodes --state away", |it| it[0]["id"] == "node-1").await?;
+            upstream.throttle(None);
+            anyhow::Ok(())
+        };
+        tokio::try_join!(clients[0].blob(image, layer), stop)?;
+        wait::until_true("the mirror to end", || !cluster.mirrors[0].is_running()).await?;
+        let (pulls, savings) = (run_json(scene, &["pulls"])?, run_json(scene, &["savings"])?);
+        ensure!(pulls[0]["outcome"] == "complete", "{pulls}");
+        ensure!(savings["total"]["served_bytes"] == layer.size, "{savings}");
+        Ok(())
+    });
+}

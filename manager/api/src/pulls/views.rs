@@ -77,18 +77,9 @@ impl PullView {
 
     /// A pull that was running when its node last reported it.
     pub fn interrupted(node: String, mut record: PullRecord) -> Self {
-        (record.outcome, record.detail) = (
-            PullOutcome::Failed,
-            "its node has stopped reporting".to_owned(),
-        );
-        Self {
-            summary: format!(
-                "Interrupted after {}: {}.",
-                duration_text(record.duration_ms),
-                record.detail
-            ),
-            ..Self::new(node, record)
-        }
+        record.outcome = PullOutcome::Unknown;
+        record.detail = "its node has stopped reporting".to_owned();
+        Self::new(node, record)
     }
 
     pub fn with_wait(mut self, wait: Option<PodWait>) -> Self {
@@ -164,6 +155,12 @@ fn explanation(record: &PullRecord) -> String {
         PullOutcome::Cancelled => format!("The client left after {took}"),
         PullOutcome::Failed => format!("Failed after {took}"),
         PullOutcome::Refused => "Refused".to_owned(),
+        PullOutcome::Unknown => {
+            return format!(
+                "The outcome is unknown: after {took}, {}. The client may have finished at the registry.",
+                record.detail
+            );
+        }
         PullOutcome::Bypassed => "Bypassed the mirror".to_owned(),
     };
     if let Some(problem) = record.problem {

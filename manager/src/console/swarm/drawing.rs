@@ -202,7 +202,11 @@ fn tally<'a>(nodes: impl Iterator<Item = &'a PullingNode>, rollout: &SwarmRollou
     } else {
         format!("{done} of {} done", outcomes.len())
     };
-    for outcome in [PullOutcome::Failed, PullOutcome::Cancelled] {
+    for outcome in [
+        PullOutcome::Failed,
+        PullOutcome::Cancelled,
+        PullOutcome::Unknown,
+    ] {
         if count(outcome) > 0 {
             tally += &format!(", {} {}", count(outcome), outcome.as_str());
         }

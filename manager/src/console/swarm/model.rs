@@ -67,10 +67,13 @@ pub(super) struct PullingNode {
 }
 
 fn key_of(record: &PullRecord) -> Option<RolloutKey> {
-    use PullOutcome::{Cancelled, Complete, Failed, Running};
+    use PullOutcome::{Cancelled, Complete, Failed, Running, Unknown};
     let digest = record.index.or(record.digest)?;
-    matches!(record.outcome, Running | Complete | Cancelled | Failed)
-        .then(|| (record.repository.clone(), digest))
+    matches!(
+        record.outcome,
+        Running | Complete | Cancelled | Failed | Unknown
+    )
+    .then(|| (record.repository.clone(), digest))
 }
 
 fn end_of(record: &PullRecord) -> u64 {

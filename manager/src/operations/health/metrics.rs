@@ -27,7 +27,7 @@ pub(crate) fn export(api: &Arc<Api>, metrics: &MetricsRegistry) {
         series.clear();
         let problems = api
             .upgrade()
-            .map(|api| super::problems(&api, Visibility::Public));
+            .map(|api| super::problems(&api, Visibility::Public, false));
         let problems = problems.into_iter().flatten();
         for problem in problems.filter(|it| it.level > Level::Note) {
             // A problem without a subject gets one series, with an empty label.

@@ -99,6 +99,10 @@ impl PullGrouping {
         self.pulls.is_empty()
     }
 
+    pub(crate) fn has_running(&self) -> bool {
+        self.pulls.iter().any(|pull| !pull.has_ended)
+    }
+
     pub(crate) fn begin(&mut self, now: u64, start: RequestStart<'_>) -> RequestSummary {
         let find = |fit| {
             self.pulls

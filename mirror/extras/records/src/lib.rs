@@ -36,7 +36,7 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use grouping::{EndedPull, ManifestListing, NewlyServed, PullGrouping};
 pub use meter::PreheatedContent;
@@ -53,6 +53,7 @@ const LOG_TARGET: &str = "pull";
 const TICK: Duration = Duration::from_secs(1);
 /// Without pulls, the process wakes this often anyway.
 const IDLE_TICK: Duration = Duration::from_millis(1500);
+const STOPPING_TICK: Duration = Duration::from_millis(100);
 
 /// Clones share the records.
 #[derive(Debug, Clone)]
@@ -131,7 +132,7 @@ impl PullRecorder {
         }))
     }
 
-    /// Ends and logs pulls until the process drains.
+    /// Ends and logs pulls until the process drains and its last pull has ended.
     pub async fn run(self, shutdown: ProcessShutdown) {
         let mut threads = ThreadSampler::default();
         // The start of the process delays no pull.
@@ -148,6 +149,12 @@ impl PullRecorder {
         }
         self.end_idle_pulls();
         self.log_ended();
+        while self.has_running_pulls()
+            && timeout(STOPPING_TICK, shutdown.cancelled()).await.is_err()
+        {
+            self.end_quiet_pulls(self.now());
+            self.log_ended();
+        }
     }
 
     fn tick(&self) -> Duration {
@@ -289,6 +296,10 @@ impl PullsSource for PullRecorder {
 
     fn end_idle_pulls(&self) {
         self.end_quiet_pulls(u64::MAX);
+    }
+
+    fn has_running_pulls(&self) -> bool {
+        self.0.state.lock().grouping.has_running()
     }
 }
 

@@ -74,7 +74,7 @@ pub(super) struct TrackedPull {
     fast_unpack: Option<FastUnpack>,
     /// Why layers are left to containerd, if their number is unknown.
     uncounted_obstacle: Option<UnpackObstacle>,
-    has_ended: bool,
+    pub(super) has_ended: bool,
     /// Outcome and waits at the previous end.
     counted: (PullOutcome, WaitTimes),
     /// The bytes that are in the node's totals.
