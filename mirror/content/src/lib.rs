@@ -322,6 +322,13 @@ impl ContentService {
         self.store_of(content).size_of(&content.digest).is_some()
     }
 
+    /// Ends a download in progress as soon as no client and no other task waits for it.
+    pub fn cancel_download(&self, content: &Descriptor) {
+        if let Some(download) = self.downloads_of(content).running(&content.digest) {
+            download.cancel();
+        }
+    }
+
     /// The verified bytes of a download in progress.
     pub fn downloaded_bytes(&self, content: &Descriptor) -> Option<u64> {
         let download = self.downloads_of(content).running(&content.digest)?;

@@ -120,6 +120,11 @@ pub(crate) async fn run(
     };
     let reported = match outcome {
         Ok(()) => Outcome::Complete,
+        Err(DownloadFailure::Unwanted) => {
+            tracing::info!(task = %shared.digest, "download stopped, since nothing waits for it");
+            shared.fail(DownloadFailure::Unwanted);
+            Outcome::Abandoned
+        }
         Err(ended) => {
             if ended == DownloadFailure::Mismatch {
                 back_off_from_mirrors(&context);
@@ -293,6 +298,9 @@ async fn drive(
                 {
                     break Err(DownloadFailure::Stopping);
                 }
+                if driver.is_unwanted(clock.now()) {
+                    break Err(DownloadFailure::Unwanted);
+                }
                 driver.update_cluster_condition();
                 driver.state.set_own_wait(context.shared.waits.own_wait());
                 let lacks_cpu = driver.state.may_try_ranges() && context.intake.lacks_cpu();
@@ -350,6 +358,14 @@ impl DownloadDriver {
             return Vec::new();
         }
         self.state.apply(now, DownloadEvent::Leeway(leeway))
+    }
+
+    fn is_unwanted(&self, now: Duration) -> bool {
+        let shared = &self.context.shared;
+        let is_awaited =
+            self.state.need().is_awaited() || self.context.parted.is_under_way(&shared.digest);
+        let mut interest = shared.interest.lock();
+        interest.has_ended(now, is_awaited, self.state.has_children())
     }
 
     /// Called when a client has joined, which may have a login.

@@ -16,7 +16,7 @@ use darner_mirror_store::{FileSpan, MAX_SPAN, ReadablePiece};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
+use crate::shared::{DownloadFailure, DownloadProgress, SharedDownload, SharedDownloadPhase};
 use crate::{ClientKind, DownloadError};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
@@ -42,6 +42,7 @@ struct Cursor {
     reader: u64,
     told: ToldPosition,
     events: mpsc::Sender<DownloadEvent>,
+    progress: Arc<DownloadProgress>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +87,7 @@ impl Cursor {
 
 impl Drop for Cursor {
     fn drop(&mut self) {
+        self.progress.interest.lock().followers -= 1;
         let _ = self.events.try_send(DownloadEvent::Cursor {
             reader: self.reader,
             piece: None,
@@ -111,6 +113,8 @@ impl DownloadFollower {
         events: mpsc::Sender<DownloadEvent>,
         reader: u64,
     ) -> Self {
+        let progress = shared.progress.clone();
+        progress.interest.lock().followers += 1;
         Self {
             changes: shared.watch(),
             shared,
@@ -118,6 +122,7 @@ impl DownloadFollower {
                 reader,
                 told: ToldPosition::Nothing,
                 events,
+                progress,
             },
             client: ClientKind::Verifying,
             is_partial: false,

@@ -15,6 +15,7 @@ pub mod follower;
 mod ingest;
 mod intake;
 pub mod integrity;
+mod interest;
 mod members;
 pub mod metrics;
 pub mod observer;
@@ -454,6 +455,7 @@ impl Downloads {
         let trace = fresh.then(|| orphans::await_request(&lease.task, shutdown));
         let live = self.running_or_started(&lease.task, lease.size, start);
         match trace.unwrap_or_default().scope(live).await {
+            Ok(live) if fresh && !lease.ranges.is_empty() => live.shared.keep_only_for_children(),
             Ok(live) if !fresh && !lease.ranges.is_empty() => {
                 let _ = live
                     .events

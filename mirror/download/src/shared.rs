@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::interest::DownloadInterest;
 use crate::place::PieceOffers;
 use crate::provenance::Provenance;
 use crate::throttle::DownloadThrottle;
@@ -57,6 +58,7 @@ pub struct DownloadProgress {
     pub(crate) offers: Mutex<PieceOffers>,
     /// This download's own rate limit, in addition to the node's.
     pub(crate) pace: DownloadThrottle,
+    pub(crate) interest: Mutex<DownloadInterest>,
     version: watch::Sender<u64>,
 }
 
@@ -116,6 +118,8 @@ pub enum DownloadFailure {
     /// The store cannot write the content.
     Store,
     Stopping,
+    /// See [`crate::interest`].
+    Unwanted,
 }
 
 impl DownloadProgress {
@@ -142,6 +146,7 @@ impl DownloadProgress {
             waits: Arc::default(),
             provenance,
             pace: DownloadThrottle::default(),
+            interest: Mutex::default(),
             version: watch::channel(0).0,
         }
     }
@@ -246,6 +251,16 @@ impl SharedDownload {
         if is_verified {
             store.add_senders(&self.digest, senders);
         }
+    }
+
+    /// Ends the download as soon as no client and no other task waits for it.
+    pub fn cancel(&self) {
+        self.interest.lock().cancel();
+    }
+
+    /// Marks a download that a seed has started for other nodes, so that it ends if they cancel theirs.
+    pub fn keep_only_for_children(&self) {
+        self.interest.lock().keep_only_for_children();
     }
 
     /// Bytes of the verified pieces.

@@ -237,6 +237,10 @@ impl DownloadState {
         self.core.demand.has_readers()
     }
 
+    pub fn has_children(&self) -> bool {
+        self.upstream.lead.has_children()
+    }
+
     pub fn need(&self) -> Priority {
         if self.core.is_window_full() {
             Priority::Background

@@ -240,10 +240,12 @@ async fn begin(
         .find_or_start(digest, size, vec![supply], None)
         .await
     {
-        Ok(OpenedContent::Arriving(_)) => serving
-            .downloads
-            .running(digest)
-            .ok_or(PieceRefusal::NotHeld),
+        Ok(OpenedContent::Arriving(_)) => {
+            let running = serving.downloads.running(digest);
+            let running = running.ok_or(PieceRefusal::NotHeld)?;
+            running.keep_only_for_children();
+            Ok(running)
+        }
         _ => Err(PieceRefusal::NotHeld),
     }
 }

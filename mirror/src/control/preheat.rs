@@ -3,8 +3,8 @@
 //!
 //! Private images are read with the node's own credentials, see `Caller::operator`.
 //!
-//! When an order is withdrawn, no new downloads start, but running ones continue. An order for an
-//! image is done when the store holds its manifest and all of its blobs, checked by digest; one for
+//! When an order is withdrawn, its downloads end, except those that a client or another order waits for.
+//! An order for an image is done when the store holds its manifest and all of its blobs, checked by digest; one for
 //! a file, when the store holds the version that its host had when the order began.
 //! An order that unpacks then hands the image to the host's unpacker.
 //!

@@ -358,3 +358,64 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         Ok(())
     });
 }
+
+/// Waits until no node downloads and the registry sends nothing, and returns how much it has sent of the image.
+async fn wait_for_rest(
+    cluster: &TestCluster,
+    upstream: &TestUpstream,
+    image: &TestImage,
+) -> Result<u64> {
+    let sent = || upstream.request_log().blob_bytes(image);
+    wait::until("all downloads to end", async || {
+        let before = sent();
+        // Longer than a scheduler needs to grant a new lease.
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        let mut running = 0.0;
+        for node in cluster.seeds.iter().chain(&cluster.mirrors) {
+            running += node.metrics().await.ok()?.sum("darner_tasks_running", "");
+        }
+        (running == 0.0 && sent() == before).then_some(before)
+    })
+    .await
+}
+
+#[test]
+#[ignore = "./test extended: slow"]
+fn a_cancelled_job_and_a_removed_pin_stop_all_downloads_that_no_client_waits_for() {
+    scene::run("preheat_stops", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = cluster(scene, &upstream).await?;
+        let (image, name) = (&upstream.images.middle, name(&upstream.images.middle));
+        let (log, layer) = (upstream.request_log(), image.largest()?);
+        let run = |arguments: &[&str]| {
+            let output = run_darner(scene, arguments, "")?;
+            ensure!(output.status.success(), "{output:?}");
+            Ok(())
+        };
+        let wait_for_more = async |before: u64| {
+            wait::until_true("progress", || log.blob_bytes(image) > before + SLOW).await
+        };
+        upstream.throttle(Some(SLOW / 2));
+        let id = begin(scene, &name)?;
+        wait_for_more(0).await?;
+        run(&["job", "cancel", &id])?;
+        let sent = wait_for_rest(&cluster, &upstream, image).await?;
+        ensure!(sent < image.bytes() / 3, "{sent} bytes were read");
+
+        run(&["pin", "create", "base", &name])?;
+        wait_for_more(sent).await?;
+        let client = &cluster.clients()?[0];
+        let request = client.request(reqwest::Method::GET, &image.blob_path(layer));
+        let response = request.send().await?;
+        run(&["pin", "rm", "base"])?;
+        let stop = async {
+            tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+            upstream.throttle(None);
+        };
+        let (body, ()) = tokio::join!(response.bytes(), stop);
+        ensure!(Digest::sha256(&body?) == layer.digest);
+        let sent = wait_for_rest(&cluster, &upstream, image).await?;
+        ensure!(sent < image.bytes(), "the other layers were read too");
+        Ok(())
+    });
+}

@@ -241,8 +241,18 @@ impl Preheater {
                 .resolve_listed(&blob, &target, Caller::operator())
                 .await?;
         }
+        let _cancels = CancelOnDrop(&self.content, &blob);
         self.content.fetch(&blob, limit).await?;
         Ok(blob.digest)
+    }
+}
+
+/// An order that is withdrawn is dropped in the middle of its downloads.
+struct CancelOnDrop<'a>(&'a ContentService, &'a Descriptor);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.cancel_download(self.1);
     }
 }
 
