@@ -129,7 +129,8 @@ def pod_waits(cluster: Cluster) -> None:
     compare_with_kubelets(cluster, "fast")
     waits = ask("savings")["pod_waits"]
     remedies = {it["name"].split("/")[-1]: it["remedy"] for it in waits["items"]}
-    assert (remedies["early"], remedies["fast"]) == ("startup_taint", "pre_pull") and "never" not in remedies, waits
+    assert remedies["early"] == "startup_taint" and "never" not in remedies, waits
+    assert remedies["fast"] in ("pre_pull", "parallel_pulls"), waits
     assert waits["total"]["longest_ms"] < TIMEOUT * 2000, waits
     address = kubectl("get", "service", "darner-manager", "--output=jsonpath={.spec.clusterIP}")
     metrics = cluster.nodes[0].run("curl", "--silent", f"http://{address}:7432/metrics")

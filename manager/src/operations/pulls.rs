@@ -116,8 +116,8 @@ pub(crate) async fn pod_waits(
         .pulls
         .waits(visibility_of(&caller), period, limit)
         .await?;
-    let next_step = api.counters.with_state(super::health::starved_unpacking);
-    Ok(PodWaits { next_step, ..waits })
+    let starved = api.counters.with_state(super::health::starved_unpacking);
+    Ok(waits.with_starved_nodes(starved))
 }
 
 /// A sentence on the nodes that sums leave out, if any. Without a seed's reads, everything would look saved.

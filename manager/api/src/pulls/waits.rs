@@ -14,7 +14,6 @@ const MINUTE_MS: u64 = 60_000;
 const STEP_MINUTES: [u64; 7] = [1, 5, 15, 60, 6 * 60, 24 * 60, 14 * 24 * 60];
 const MIN_STEPS: u64 = 12;
 const MAX_STEPS: u64 = 60;
-const MORE_CPU: &str = "give fast unpacking more CPU time with the chart's fastUnpack.resources";
 
 /// The time that a pod waited for the image of a pull, by its kubelet's `Pulled` event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +44,22 @@ pub enum WaitRemedy {
     FastUnpack,
     /// A new node's pods wait for its mirror.
     StartupTaint,
+    /// The kubelet pulls the images of several pods at once.
+    ParallelPulls,
+}
+
+/// A part of a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WaitPart {
+    Download,
+    /// The rest of a pull that is not divided further.
+    Pull,
+    Queue,
+    UnpackingByContainerd,
+    StarvedUnpacking,
+    /// Nothing unpacks these layers faster.
+    Unpacking,
+    BeforeMirror,
 }
 
 /// A wait, with what statistics need to know about its pull.
@@ -98,7 +113,7 @@ pub struct PodWaits {
     /// Missing if no node has tried fast unpacking in the period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_unpack: Option<UnpackComparison>,
-    /// What to mend before the advice for single images; missing if there is nothing.
+    /// The nodes on which fast unpacking lacks CPU time; missing if that is not the largest part of any image's waits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_step: Option<String>,
 }
@@ -111,7 +126,7 @@ pub struct RepositoryWaits {
     pub name: String,
     /// What applies to the largest part of these waits.
     pub remedy: WaitRemedy,
-    /// The remedy in words.
+    /// That part and its remedy, in words.
     pub advice: String,
     #[serde(flatten)]
     pub figures: WaitFigures,
@@ -150,45 +165,85 @@ impl PodWait {
 }
 
 impl WaitRemedy {
-    pub const ALL: [Self; 3] = [Self::PrePull, Self::FastUnpack, Self::StartupTaint];
+    pub const ALL: [Self; 4] = [
+        Self::PrePull,
+        Self::FastUnpack,
+        Self::StartupTaint,
+        Self::ParallelPulls,
+    ];
 
     pub fn as_str(self) -> &'static str {
         match self {
             Self::PrePull => "pre_pull",
             Self::FastUnpack => "fast_unpack",
             Self::StartupTaint => "startup_taint",
+            Self::ParallelPulls => "parallel_pulls",
         }
     }
+}
 
-    fn advice(self) -> &'static str {
+impl WaitPart {
+    fn advice(self) -> (WaitRemedy, &'static str) {
         match self {
-            Self::PrePull => "pre-pull it with the chart's pins or rollouts.enabled",
-            Self::FastUnpack => "turn on fast unpacking with the chart's fastUnpack.enabled",
-            Self::StartupTaint => {
-                "make new nodes wait for their mirror with the chart's startupTaint.enabled"
-            }
+            Self::Download => (
+                WaitRemedy::PrePull,
+                "mostly the download: pre-pull it with the chart's pins or rollouts.enabled",
+            ),
+            Self::Pull => (
+                WaitRemedy::PrePull,
+                "pre-pull it with the chart's pins or rollouts.enabled",
+            ),
+            Self::Queue => (
+                WaitRemedy::ParallelPulls,
+                "mostly the kubelet's queue: set serializeImagePulls: false, or raise maxParallelImagePulls",
+            ),
+            Self::UnpackingByContainerd => (
+                WaitRemedy::FastUnpack,
+                "mostly unpacking: turn on fast unpacking with the chart's fastUnpack.enabled",
+            ),
+            Self::StarvedUnpacking => (
+                WaitRemedy::FastUnpack,
+                "mostly unpacking: give fast unpacking more CPU time with the chart's fastUnpack.resources",
+            ),
+            Self::Unpacking => (
+                WaitRemedy::PrePull,
+                "mostly unpacking: pre-pull it with the chart's pins or rollouts.enabled",
+            ),
+            Self::BeforeMirror => (
+                WaitRemedy::StartupTaint,
+                "make new nodes wait for their mirror with the chart's startupTaint.enabled",
+            ),
         }
     }
 
     /// `samples` has the latest first.
-    fn of(samples: &[&WaitSample]) -> Self {
-        // Once fast unpacking is on, it is no remedy for the earlier pulls either.
-        let mut served = samples.iter().filter(|it| it.wait.download_ms.is_some());
-        let lacks_unpacking = served
-            .next()
-            .is_some_and(|it| it.lacked == Self::FastUnpack);
+    fn largest(samples: &[&WaitSample]) -> Self {
+        // The latest pull tells what would unpack faster today, also for the earlier ones.
+        let latest = samples.iter().find(|it| it.wait.download_ms.is_some());
+        let latest_kind = samples.iter().find_map(|it| it.unpacking);
+        let unpacking = match latest.map(|it| it.lacked) {
+            Some(WaitRemedy::FastUnpack) => Self::UnpackingByContainerd,
+            _ if latest_kind == Some(UnpackKind::Starved) => Self::StarvedUnpacking,
+            _ => Self::Unpacking,
+        };
         let mut times = BTreeMap::<Self, u64>::new();
+        let mut add = |part, ms| *times.entry(part).or_default() += ms;
         for WaitSample { lacked, wait, .. } in samples {
-            let part = match lacked {
-                Self::StartupTaint => wait.ready_ms,
-                Self::FastUnpack if lacks_unpacking => wait.after_download_ms.unwrap_or(0),
-                Self::FastUnpack | Self::PrePull => 0,
-            };
-            *times.entry(Self::PrePull).or_default() += wait.ready_ms.saturating_sub(part);
-            *times.entry(*lacked).or_default() += part;
+            if *lacked == WaitRemedy::StartupTaint {
+                add(Self::BeforeMirror, wait.ready_ms);
+                continue;
+            }
+            add(Self::Queue, wait.queued_ms);
+            match wait.download_ms.zip(wait.after_download_ms) {
+                Some((download, after)) => {
+                    add(Self::Download, download);
+                    add(unpacking, after);
+                }
+                None => add(Self::Pull, wait.ready_ms.saturating_sub(wait.queued_ms)),
+            }
         }
         let largest = times.into_iter().min_by_key(|(_, ms)| Reverse(*ms));
-        largest.map_or(Self::PrePull, |(remedy, _)| remedy)
+        largest.map_or(Self::Pull, |(part, _)| part)
     }
 }
 
@@ -229,10 +284,7 @@ impl PodWaits {
             by_name.entry(&sample.repository).or_default().push(sample);
         }
         let mut items = Vec::from_iter(by_name.into_iter().map(|(name, samples)| {
-            let (remedy, advice) = match WaitRemedy::of(&samples) {
-                _ if is_starved(&samples) => (WaitRemedy::FastUnpack, MORE_CPU),
-                remedy => (remedy, remedy.advice()),
-            };
+            let (remedy, advice) = WaitPart::largest(&samples).advice();
             RepositoryWaits {
                 name: name.clone(),
                 remedy,
@@ -268,11 +320,16 @@ impl PodWaits {
             next_step: None,
         }
     }
-}
 
-/// Whether fast unpacking has lacked CPU time in the latest pull that tells.
-fn is_starved(samples: &[&WaitSample]) -> bool {
-    samples.iter().find_map(|it| it.unpacking) == Some(UnpackKind::Starved)
+    /// Adds the note of the nodes on which fast unpacking lacks CPU time, unless pods have mostly waited for something else.
+    pub fn with_starved_nodes(self, note: Option<String>) -> Self {
+        let (_, advice) = WaitPart::StarvedUnpacking.advice();
+        let matters = self.items.is_empty() || self.items.iter().any(|it| it.advice == advice);
+        Self {
+            next_step: note.filter(|_| matters),
+            ..self
+        }
+    }
 }
 
 /// Steps that are as short as the range of the samples allows, so that a trial of some minutes has a chart too.
@@ -300,4 +357,47 @@ fn steps(samples: &[WaitSample]) -> (u64, Vec<WaitStep>) {
         figures: WaitFigures::of_samples(by_step.get(&number).map_or(&[], Vec::as_slice)),
     });
     (step_ms, steps.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pulls::query::PeriodQuery;
+
+    #[test]
+    fn starved_unpacking_is_named_only_if_it_is_the_largest_part() {
+        for ([queued_ms, download, after], remedy, words) in [
+            ([6700, 100, 300], WaitRemedy::ParallelPulls, "queue"),
+            ([100, 3000, 900], WaitRemedy::PrePull, "download"),
+            ([100, 900, 3000], WaitRemedy::FastUnpack, "CPU time"),
+        ] {
+            let sample = WaitSample {
+                node: "node".to_owned(),
+                repository: "registry.example/app".to_owned(),
+                digest: String::new(),
+                private: false,
+                ready_at_ms: 0,
+                lacked: WaitRemedy::PrePull,
+                unpacking: Some(UnpackKind::Starved),
+                bytes: 1,
+                wait: PodWait {
+                    namespace: String::new(),
+                    pod: String::new(),
+                    ready_ms: queued_ms + download + after,
+                    queued_ms,
+                    download_ms: Some(download),
+                    after_download_ms: Some(after),
+                },
+            };
+            let period = PeriodQuery::default().period(1 << 40).unwrap();
+            let waits = PodWaits::new(period, &[sample], false, true, 9);
+            let waits = waits.with_starved_nodes(Some("node".to_owned()));
+            let item = &waits.items[0];
+            assert!(
+                item.remedy == remedy && item.advice.contains(words),
+                "{item:?}"
+            );
+            assert_eq!(waits.next_step.is_some(), remedy == WaitRemedy::FastUnpack);
+        }
+    }
 }
