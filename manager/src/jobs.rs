@@ -401,7 +401,7 @@ impl Jobs {
     }
 
     /// A warning if no node has the target label. Nodes that join with it find the content on the seeds.
-    fn unlabelled(&self, to: &str) -> Option<String> {
+    pub(crate) fn unlabelled(&self, to: &str) -> Option<String> {
         let to = to.parse().ok()?;
         (!self.is_known(&to))
             .then(|| format!("no node has the label {to}: only the seeds load the content"))

@@ -137,12 +137,12 @@ fn registries(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Markup 
     };
     let table = ConsoleTable::<RegistryRule>::new("Registries")
         .column("Registry", name)
-        .text("URL", |it| {
-            it.url.as_deref().unwrap_or("the registry's own")
+        .column("URL", |it| {
+            text::names([it.url.as_deref().unwrap_or("the registry's own")])
         })
         .column(
             "Mirrors",
-            |it| html! { (text::lines(&it.mirrors)) @if it.mirrors.is_empty() { "–" } },
+            |it| html! { (text::names(&it.mirrors)) @if it.mirrors.is_empty() { "–" } },
         )
         .column("Tags", tags)
         .number("Connections", |it| text::or_dash(it.max_connections))

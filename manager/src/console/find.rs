@@ -1,10 +1,14 @@
 //! The search field in the header: finds names, digests and ids in the forms in which pages print them.
 
+use std::cmp::Reverse;
+
 use axum::extract::State;
 use axum::response::Response;
 use darner_api::images::{ImageQuery, ImageSummary};
+use darner_api::pulls::query::{PullFilter, PullQuery};
 use darner_api::tasks::{TaskList, TaskQuery};
 use darner_proto::digest::Digest;
+use darner_proto::pulls::PullId;
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -17,11 +21,14 @@ use crate::images::DigestPrefix;
 use crate::operations::page::Page;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
+use crate::pulls::progress::SizedPull;
 use crate::pulls::traffic_rows::FILE_HOSTS;
 use crate::sort;
 
 /// Results of each kind.
 const RESULTS: usize = 10;
+/// Fewer digits would find pulls by chance.
+const MIN_ID_DIGITS: usize = 6;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct FindQuery {
@@ -41,7 +48,8 @@ async fn find(api: &Api, visit: &PageVisit, wanted: &str) -> Result<Response, Pr
     if let Ok(pull) = operations::pulls::show(api, visit.authorized()?, wanted.to_owned()).await {
         return Ok(see_other(&format!("/pulls/{}", pull.record.id)));
     }
-    if let Ok(shown) = operations::jobs::show(api, visit.authorized()?, wanted.to_owned()).await {
+    if let Ok(shown) = operations::jobs::show(api, visit.authorized()?, wanted.to_lowercase()).await
+    {
         return Ok(see_other(&format!("/jobs/{}", shown.job.id)));
     }
     Ok(visit.page(&page(api, visit, wanted).await?))
@@ -65,7 +73,7 @@ async fn page(api: &Api, visit: &PageVisit, wanted: &str) -> Result<ConsolePage,
     let named = named_rows(api, visit, wanted).await?;
     let images = matching_images(api, visit, wanted)?;
     let running = matching_tasks(api, visit, wanted).await?;
-    let pulled = pulls::latest(api, visit, Some(wanted), RESULTS).await?;
+    let pulled = matching_pulls(api, visit, wanted).await?;
     let name_table = ConsoleTable::<(Markup, &str)>::new("Names")
         .column("Name", |(link, _)| link.clone())
         .text("Kind", |(_, kind)| kind);
@@ -150,6 +158,44 @@ async fn named_rows(
         }
     }
     Ok(rows)
+}
+
+/// The latest pulls with `wanted` in their name, on the node of that name, or with an id that begins so.
+async fn matching_pulls(
+    api: &Api,
+    visit: &PageVisit,
+    wanted: &str,
+) -> Result<Vec<SizedPull>, Problem> {
+    let by_name = PullQuery {
+        name: Some(wanted.to_owned()),
+        ..PullQuery::default()
+    };
+    let mut found = pulls::latest(api, visit, by_name, RESULTS).await?;
+    let by_node = wanted.parse().ok().map(|node| PullFilter {
+        node: Some(node),
+        omits_checks: true,
+        ..PullFilter::default()
+    });
+    let by_id = ids_beginning_with(wanted).map(|ids| PullFilter {
+        ids: Some(ids),
+        ..PullFilter::default()
+    });
+    for filter in [by_node, by_id].into_iter().flatten() {
+        found.extend(operations::pulls::sized(api, &visit.caller, &filter, RESULTS).await?);
+    }
+    sort::by_key(&mut found, |it| {
+        Reverse((it.view.record.started_ms, it.view.record.id))
+    });
+    found.dedup_by_key(|it| it.view.record.id);
+    found.truncate(RESULTS);
+    Ok(found)
+}
+
+/// The first and the last id of a pull with these first digits.
+fn ids_beginning_with(digits: &str) -> Option<[PullId; 2]> {
+    let digits = Some(digits.to_lowercase()).filter(|it| it.len() >= MIN_ID_DIGITS)?;
+    let (first, last) = (format!("{digits:0<12}"), format!("{digits:f<12}"));
+    Some([first.parse().ok()?, last.parse().ok()?])
 }
 
 /// By digest and by name, since digits may be a tag too.

@@ -133,7 +133,11 @@ fn node_name(node: &MemberInfo) -> Markup {
     html! {
         @if key(node).is_some() { a href={ "/nodes/" (node.id) } { (node.id) } } @else { (node.id) }
         p.reason { (node.address) @if !node.labels.is_empty() { ", " (labels(node)) } }
-        (reasons(&node.degraded))
+        @if !node.degraded.is_empty() {
+            @let all = Vec::from_iter(node.degraded.iter().map(|it| it.reason.as_str()));
+            // A scheduler has no page of its own.
+            @if key(node).is_some() { (text::brief(&all.join(". "))) } @else { (reasons(&node.degraded)) }
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use axum::extract::State;
 use darner_api::jobs::{JobPhase, JobQuery, JobSummary};
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, ServedBytes, Severity};
 use darner_api::page::List;
-use darner_api::pulls::query::PeriodQuery;
+use darner_api::pulls::query::{PeriodQuery, PullQuery};
 use darner_api::pulls::totals::{BypassList, TrafficSums};
 use darner_api::pulls::views::count_text;
 use darner_api::pulls::waits::PodWaits;
@@ -25,6 +25,7 @@ use super::{pulls, tasks, text, waits};
 use crate::api::extract::Query;
 use crate::figures::ClusterTraffic;
 use crate::figures::history::{ChartSpan, Point};
+use crate::operations::health::ABSENT_NODES_PAGE;
 use crate::operations::overview::PastSpan;
 use crate::operations::problem::Problem;
 use crate::operations::{self, Api};
@@ -78,7 +79,7 @@ impl PullDigest {
                 .await?
                 .total
                 .without_preheats(),
-            recent: pulls::latest(api, visit, None, PULLS).await?,
+            recent: pulls::latest(api, visit, PullQuery::default(), PULLS).await?,
             bypasses: operations::pulls::bypasses(api, visit.authorized()?, week()).await?,
             outage: OutagePulls::read(api, visit).await?,
             swarm: SwarmActivity::read(api, visit, before.map(|it| &it.swarm)).await?,
@@ -143,6 +144,7 @@ pub(super) async fn show(
 /// One line: the state of the cluster, the worst problem, and where to look.
 fn health(now: &Overview) -> Markup {
     let (tone, word) = match now.health {
+        ClusterHealth::Ok if now.nodes_up < now.nodes => (BadgeTone::Calm, "Not all up"),
         ClusterHealth::Ok => (BadgeTone::Good, "OK"),
         ClusterHealth::Degraded => (BadgeTone::Warning, "Degraded"),
         ClusterHealth::Down => (BadgeTone::Bad, "Down"),
@@ -157,7 +159,7 @@ fn health(now: &Overview) -> Markup {
             @if let Some(page) = &problem.page { a href=(page) { "Show" } " " }
             @if more > 0 { a href="#attention" { "and " (text::count(more, "more problem", "more problems")) } }
         } @else if now.nodes_up < now.nodes {
-            (text::count(now.nodes - now.nodes_up, "mirror or seed is", "mirrors or seeds are")) " away, as in a restart. "
+            @if let Some(away) = now.problems.iter().find(|it| it.page.as_deref() == Some(ABSENT_NODES_PAGE)) { (away.what) " " }
             a href="/nodes?state=away" { "Show" }
         } @else {
             "All nodes and registries work."

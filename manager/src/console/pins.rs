@@ -43,7 +43,7 @@ fn table(visit: &PageVisit, pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>)
         .sorted(|it| it.done)
         .column("To", |it| html! { (it.job.to) @if it.job.unpack { ", unpacked on " (it.unpacked) } })
         .sorted(|it| it.job.to.clone())
-        .column("Images and models", |it| text::lines(it.job.names()))
+        .column("Images and models", |it| text::names(it.job.names()))
         .text("By", |it| &it.by)
         .column("Remove", |it| remove_button(visit, operations::pins::remove, "/pins", &it.name));
     let empty = html! { "A pin keeps images on nodes, also on those that join later. " a href="/new/pin" { "Create one" } "." };

@@ -94,17 +94,16 @@ async fn list_page(
     })
 }
 
-/// The latest pulls, or those with `name` in their name, without checks of tags.
+/// The latest pulls that match, without checks of tags.
 pub(super) async fn latest(
     api: &Api,
     visit: &PageVisit,
-    name: Option<&str>,
+    query: PullQuery,
     limit: usize,
 ) -> Result<Vec<SizedPull>, Problem> {
     let query = PullQuery {
-        name: name.map(str::to_owned),
         checks: Some(false),
-        ..PullQuery::default()
+        ..query
     };
     let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
     operations::pulls::sized(api, &visit.caller, &filter, limit).await
@@ -122,8 +121,8 @@ pub(super) fn pull_table(
             a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
             @if record.kind == PullKind::Preheat { span.note { " preheat" } }
             @if let Some(pod) = pod.filter(|it| !it.is_empty()) { p.reason { (text::breakable(&pod)) } }
-            @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
-            @else if record.outcome == PullOutcome::Unknown { p.reason { (record.detail) } }
+            @if let Some(problem) = record.problem { (text::brief(&reason_text(problem, &record.detail))) }
+            @else if record.outcome == PullOutcome::Unknown { (text::brief(&record.detail)) }
         }
     };
     let table = ConsoleTable::<SizedPull>::new(caption)

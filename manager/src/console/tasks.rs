@@ -41,7 +41,7 @@ pub(super) async fn list(
             let tasks = operations::tasks::list(&api, visit.authorized()?, all).await?;
             let is_idle = tasks.items.is_empty() && !listing.is_filtered();
             let below = if is_idle {
-                let pulled = pulls::latest(&api, &visit, None, PULLS).await?;
+                let pulled = pulls::latest(&api, &visit, Default::default(), PULLS).await?;
                 html! { @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, None)) } }
             } else {
                 link_table(&operations::tasks::swarm(&api, visit.authorized()?).await?)

@@ -42,6 +42,16 @@ pub(super) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Markup 
     html! { @for text in texts { (text.as_ref()) br; } }
 }
 
+/// One name to a line. They may be broken anywhere, so that a digest does not widen its table.
+pub(super) fn names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Markup {
+    html! { div.long { (lines(names)) } }
+}
+
+/// A reason in a list. It is cut to one line, so its object's own page must have all of it.
+pub(super) fn brief(reason: &str) -> Markup {
+    html! { p.reason.brief title=(reason) { (reason) } }
+}
+
 /// The beginning of a digest, with all of it as a tooltip.
 pub(super) fn digest(digest: &str) -> Markup {
     html! { code title=(digest) { (short(digest)) } }

@@ -41,7 +41,7 @@ pub(super) async fn show(
         },
         main: html! {
             (schedule_table(&visit, schedules.items, &listing))
-            (webhook_table(&visit, hooks.items, &listing))
+            (webhook_table(&api, &visit, hooks.items, &listing))
         },
         ..ConsolePage::default()
     }))
@@ -70,7 +70,7 @@ fn schedule_table(
             |it| html! { (it.job.to) @if it.job.unpack { ", unpacked" } },
         )
         .sorted(|it| it.job.to.clone())
-        .column("Images and files", |it| text::lines(it.job.names()))
+        .column("Images and files", |it| text::names(it.job.names()))
         .text("By", |it| &it.by)
         .column("Remove", |it| {
             remove_button(visit, operations::schedules::remove, "/schedules", &it.name)
@@ -79,15 +79,23 @@ fn schedule_table(
     listing.whole(&table, schedules, &empty)
 }
 
-fn webhook_table(visit: &PageVisit, hooks: Vec<Hook>, listing: &ListQuery<PageQuery>) -> Markup {
+fn webhook_table(
+    api: &Api,
+    visit: &PageVisit,
+    hooks: Vec<Hook>,
+    listing: &ListQuery<PageQuery>,
+) -> Markup {
     let table = ConsoleTable::<Hook>::new("Webhooks")
         .text("Name", |it| it.name.as_str())
         .text("Kind", |it| it.settings.kind.as_str())
         .text("Registry", |it| &it.settings.registry)
-        .column("Repositories", |it| text::lines(&it.settings.repositories))
+        .column("Repositories", |it| text::names(&it.settings.repositories))
         .column(
             "To",
-            |it| html! { (it.settings.to) @if it.settings.unpack { ", unpacked" } },
+            |it| html! {
+                (it.settings.to) @if it.settings.unpack { ", unpacked" }
+                @if let Some(warning) = api.jobs.unlabelled(&it.settings.to) { p.reason { (warning) } }
+            },
         )
         .sorted(|it| it.settings.to.clone())
         .text("By", |it| &it.by)

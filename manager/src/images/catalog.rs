@@ -397,13 +397,14 @@ impl Catalog {
         self.ids.remove(&image.key);
         for (repository, tags) in &image.names {
             self.by_name.remove(&(repository.clone(), image.key));
-            for (tag, target) in tags {
+            // While an older image has the tag, the record shows that the tag has moved on.
+            for tag in tags.keys() {
+                let has_tag = |other: &CatalogImage| {
+                    let tags = other.names.get(repository);
+                    tags.is_some_and(|it| it.contains_key(tag))
+                };
                 let key = (repository.clone(), tag.clone());
-                if self
-                    .tags
-                    .get(&key)
-                    .is_some_and(|last| last.named == target.named)
-                {
+                if !self.images_of(repository).any(has_tag) {
                     self.tags.remove(&key);
                 }
             }

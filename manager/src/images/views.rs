@@ -337,7 +337,7 @@ impl Catalog {
         sizes.map(|it| it.fold(0, u64::saturating_add)).max()
     }
 
-    fn images_of<'a>(
+    pub(super) fn images_of<'a>(
         &'a self,
         repository: &'a Repository,
     ) -> impl Iterator<Item = &'a CatalogImage> {

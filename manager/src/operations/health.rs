@@ -27,6 +27,8 @@ use crate::sort;
 
 pub(crate) mod metrics;
 
+/// The list of nodes, with those first that are down or away.
+pub(crate) const ABSENT_NODES_PAGE: &str = "/nodes?order=state";
 /// Maximum number of problems that members report.
 const MAX_SHORTCOMINGS: usize = 20;
 /// How many members with the same problem are named.
@@ -266,7 +268,7 @@ fn pending_problems(pending: &[PendingMirror]) -> impl Iterator<Item = Finding> 
         } else {
             format!("in Darner's namespace, run kubectl describe pod {}", first.pod)
         };
-        Some(Finding::warning("node_down", subject(&keys), what).fix(next).page("/nodes?order=state"))
+        Some(Finding::warning("node_down", subject(&keys), what).fix(next).page(ABSENT_NODES_PAGE))
     })
 }
 
@@ -325,7 +327,7 @@ fn member_problems(
         problems.push(
             Finding::new(level, kind, subject(nodes), what)
                 .fix(next)
-                .page("/nodes?order=state"),
+                .page(ABSENT_NODES_PAGE),
         );
     }
     if facts.schedulers == 0 {

@@ -54,7 +54,7 @@ pub(crate) async fn of_reported(
 ) -> Result<OutageForecast, Problem> {
     let name = query
         .name
-        .map(|name| name.trim().to_owned())
+        .map(|name| in_lower_case_up_to_tag(name.trim()))
         .filter(|name| !name.is_empty());
     if name.as_ref().is_some_and(|name| name.len() > MAX_NAME) {
         return Err(Problem::bad_request(format!(
@@ -102,6 +102,13 @@ pub(crate) async fn of_reported(
     });
     let computed = computed.await;
     computed.map_err(|_| Problem::unavailable("the forecast has failed; see the manager's log"))
+}
+
+/// Repositories are in lower case, but tags need not be.
+fn in_lower_case_up_to_tag(name: &str) -> String {
+    let last = name.rfind('/').unwrap_or(0);
+    let tag = name[last..].find(':').map_or(name.len(), |at| last + at);
+    name[..tag].to_ascii_lowercase() + &name[tag..]
 }
 
 /// The images that have lately bypassed the mirrors on nodes that are up.

@@ -63,7 +63,7 @@ pub(crate) async fn sized(
     responses((status = 200, body = PullView))))]
 pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<PullView, Problem> {
     let not_found = || Problem::no_such("record of the pull", &id);
-    let wanted = id.parse().map_err(|_| not_found())?;
+    let wanted = id.to_lowercase().parse().map_err(|_| not_found())?;
     let found = api.pulls.get(visibility_of(&caller), wanted).await?;
     found.ok_or_else(not_found)
 }

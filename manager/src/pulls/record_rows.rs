@@ -186,6 +186,10 @@ pub(super) async fn list(
             "LOWER(node) = LOWER(?)",
             filter.node.as_ref().map(|it| [it.as_str()]),
         )
+        .and_term(
+            "id BETWEEN ? AND ?",
+            filter.ids.map(|ids| ids.map(PullId::get)),
+        )
         .and("ring =", ring.map(|ring| ring.0))
         .and("outcome =", outcome.map(PullOutcome::as_str))
         .and_term("reported_ms > ?", if_asked(PullOutcome::Running))

@@ -701,3 +701,17 @@ async fn a_repository_that_turned_private_under_0_7_0_is_hidden_after_the_upgrad
         assert!(shown().await.is_empty());
     }
 }
+
+#[tokio::test]
+async fn the_search_finds_a_pull_by_its_node_and_by_the_start_of_its_id() {
+    let fixture = ApiFixture::with(&[]).await;
+    let (mut writer, _) = manager(&fixture.api.database);
+    let pulled = report("worker-7", 1, vec![record(0xabcd_ef12_3456, "r.test/app")]);
+    writer.store(&[pulled], now_ms()).await.unwrap();
+    let token = format!("Bearer {}", fixture.token(UserRole::Viewer));
+    for (wanted, is_found) in [("Worker-7", true), ("ABCDEF1", true), ("abcdef2", false)] {
+        let (uri, headers) = (format!("/search?q={wanted}"), [("authorization", &*token)]);
+        let (_, text) = fixture.send("GET", &uri, &headers, String::new()).await;
+        assert_eq!(text.contains("/pulls/abcdef123456"), is_found, "{wanted}");
+    }
+}

@@ -322,6 +322,12 @@ impl ContentService {
         self.store_of(content).size_of(&content.digest).is_some()
     }
 
+    /// The bytes of stored content that is no larger than a manifest.
+    pub fn stored_bytes(&self, content: &Descriptor) -> Option<Bytes> {
+        let limit = darner_mirror_resolve::names::MAX_MANIFEST;
+        self.store_of(content).peek(&content.digest, limit)
+    }
+
     /// Ends a download in progress as soon as no client and no other task waits for it.
     pub fn cancel_download(&self, content: &Descriptor) {
         if let Some(download) = self.downloads_of(content).running(&content.digest) {

@@ -258,6 +258,13 @@ impl Preheater {
         for content in wanted.manifests.iter().chain(wanted.blobs.values()) {
             self.content.require_stored(content)?;
         }
+        if let OrderTarget::Image {
+            platform: Some(platform),
+            ..
+        } = &order.target
+        {
+            self.check_platform(&wanted, platform)?;
+        }
         Ok(wanted.progress(&self.content, &completed))
     }
 }

@@ -702,6 +702,8 @@ async fn watch_an_outage(
     check_no_overflow(browser, "a registry's error").await?;
     check_accessibility(browser, &axe()?, "a registry's error").await?;
     take_screenshots(browser, "registries").await?;
+    check_lists_in_an_outage(browser, site).await?;
+    browser.open(&format!("{site}/upstreams")).await?;
     upstream.on().await?;
     let reachable = format!("{} === 'reachable'", cell(NAME, "State"));
     let back = wait::until("the registry to be back", async || {
@@ -714,6 +716,33 @@ async fn watch_an_outage(
         cell(NAME, "Last error")
     );
     check(browser, "the last error stays", &error).await
+}
+
+/// Reasons take one line, and long names push no button out of view.
+async fn check_lists_in_an_outage(browser: &mut Browser, site: &str) -> Result<()> {
+    let one_line = "[...document.querySelectorAll('.brief')].every((one) => one.clientHeight < 25)";
+    for page in ["pulls", "nodes"] {
+        browser.open(&format!("{site}/{page}")).await?;
+        let has_reason = "document.querySelector('.brief') !== null";
+        browser.until("a reason", has_reason).await?;
+        take_screenshots(browser, &format!("failing-{page}")).await?;
+        check_no_overflow(browser, page).await?;
+        check(browser, "a reason takes one line", one_line).await?;
+    }
+    browser.open(&format!("{site}/new/pin")).await?;
+    browser.fill("#name", "exact").await?;
+    let image = format!("{NAME}/test/tiny@sha256:{}", "0123abcd".repeat(8));
+    browser.fill("#images", &image).await?;
+    browser.press("Create the pin").await?;
+    let has_failed = "document.querySelector('td .reason') !== null";
+    browser.until("the pin's error", has_failed).await?;
+    take_screenshots(browser, "failing-pins").await?;
+    check_no_overflow(browser, "a pin by digest").await?;
+    resize(browser, 375, 800).await?;
+    let is_wide = "document.querySelector('.find input').clientWidth > 300";
+    check(browser, "a phone has room for a search", is_wide).await?;
+    browser.press("Remove exact").await?;
+    browser.press("Remove the pin exact").await
 }
 
 #[test]

@@ -419,3 +419,17 @@ fn a_cancelled_job_and_a_removed_pin_stop_all_downloads_that_no_client_waits_for
         Ok(())
     });
 }
+
+#[test]
+fn an_image_of_another_platform_fails_its_job() {
+    scene::run("preheat_other_platform", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
+        let _cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
+        let name = name(&upstream.images.tiny);
+        let id = preheating::begin_with(scene, &[&name, "--platform", "linux/s390x"])?;
+        let job = until(scene, &id, "the end", |job| job["phase"] != "running").await?;
+        ensure!(job["phase"] == "failed", "{job}");
+        Ok(())
+    });
+}

@@ -69,6 +69,8 @@ pub struct PullFilter {
     /// Parts of a name in lower case, of which one must match: as typed, and in its normal form.
     pub names: Option<[String; 2]>,
     pub node: Option<HostId>,
+    /// The first and the last id.
+    pub ids: Option<[PullId; 2]>,
     pub outcome: Option<PullOutcome>,
     pub omits_checks: bool,
     pub since_ms: Option<u64>,
@@ -116,6 +118,7 @@ impl PullQuery {
         Ok(PullFilter {
             names: self.name.as_deref().map(spellings).transpose()?,
             node: node.map_err(|error| format!("node: {error}"))?,
+            ids: None,
             outcome: self.outcome,
             omits_checks: self.checks == Some(false) && self.outcome.is_none(),
             since_ms: parse_time("since", self.since.as_deref(), now_ms)?,
@@ -147,6 +150,9 @@ impl PullFilter {
                 .node
                 .as_ref()
                 .is_none_or(|id| id.as_str().eq_ignore_ascii_case(&pull.node))
+            && self
+                .ids
+                .is_none_or(|[first, last]| (first..=last).contains(&record.id))
             && self.outcome.is_none_or(|outcome| outcome == record.outcome)
             && !(self.omits_checks && is_check(record))
             && self.since_ms.is_none_or(|ms| record.started_ms >= ms)

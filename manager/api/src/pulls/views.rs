@@ -5,7 +5,8 @@ use bytesize::ByteSize;
 use chrono::DateTime;
 use darner_proto::digest::Digest;
 use darner_proto::pulls::{
-    ByteSource, DiskUsage, FastUnpack, PullOutcome, PullProblem, PullRecord, PulledLayer, WaitCause,
+    ByteSource, DiskUsage, FastUnpack, PullOutcome, PullProblem, PullRecord, PulledLayer,
+    WaitCause, WaitTimes,
 };
 use serde::{Deserialize, Serialize};
 
@@ -65,10 +66,16 @@ impl PullView {
             summary: explanation(&record),
             total_bytes: record.bytes.total(),
             main_source: record.bytes.largest(),
-            waited_for: record
-                .waits_ms
-                .largest()
-                .filter(|_| record.outcome != PullOutcome::Bypassed),
+            waited_for: match record.outcome {
+                PullOutcome::Bypassed => None,
+                // The client's pauses between its retries are not what has held the pull up.
+                PullOutcome::Failed => WaitTimes {
+                    client: 0,
+                    ..record.waits_ms
+                }
+                .largest(),
+                _ => record.waits_ms.largest(),
+            },
             waited_for_unpacking_ms: record.unpacking_wait_ms(),
             pod_wait: None,
             record,

@@ -148,6 +148,36 @@ impl Preheater {
         Ok(content)
     }
 
+    /// An image outside an index names its platform only in its config, which the store must hold by now.
+    pub(super) fn check_platform(
+        &self,
+        content: &PreheatContent,
+        wanted: &Platform,
+    ) -> Result<(), PreheatError> {
+        let [manifest] = &content.manifests[..] else {
+            return Ok(());
+        };
+        let own = || {
+            let config = Manifest::parse(&manifest.manifest_bytes())
+                .ok()?
+                .entries
+                .into_iter()
+                .next()?;
+            Platform::of_config(
+                &self
+                    .content
+                    .stored_bytes(content.blobs.get(&config.digest)?)?,
+            )
+        };
+        match own().filter(|it| !it.runs_on(wanted)) {
+            Some(own) => Err(PreheatError::Platform {
+                wanted: Box::new(wanted.clone()),
+                available: own.to_string(),
+            }),
+            None => Ok(()),
+        }
+    }
+
     fn add_blobs(
         &self,
         found: &Descriptor,
