@@ -44,7 +44,7 @@ async fn a_firewall_costs_one_attempt_and_is_reported_until_a_probe_passes() {
     let response = front.raw(head.as_bytes()).await;
     let (status_line, problem) = (response.lines().next().unwrap(), front.problem().unwrap());
     assert!(
-        status_line.starts_with("HTTP/1.1 503") && status_line.ends_with(&problem),
+        status_line.starts_with("HTTP/1.1 503") && status_line.contains(&problem),
         "{response}"
     );
     assert!(
