@@ -140,9 +140,10 @@ fn the_next_run_rolls_back_a_killed_run() {
         });
         let dry_run = dry_run.await?;
         let report: serde_json::Value = serde_json::from_slice(&dry_run.stdout)?;
+        // config.toml, `_default` and the nine built-in registries.
         let recovered = report["recovered"].as_array().context("recovered")?;
         ensure!(
-            dry_run.status.code() == Some(6) && recovered.len() == 2,
+            dry_run.status.code() == Some(6) && recovered.len() == 11,
             "{report}"
         );
         let done = text(&process::run(on_host("teardown", &root)?).await?);
@@ -189,7 +190,7 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
             format!("ok       mirror {mirror}: answers"),
             format!("ok       upstream {NAME} ({url}): has {image}, read without credentials"),
             format!("ok       round-trip {image}: the mirror has it for every runtime"),
-            "is set up, in 3 files".to_owned(),
+            "is set up, in 12 files".to_owned(),
         ] {
             ensure!(printed.contains(&line), "no {line:?} in\n{printed}");
         }
