@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::darner::Darner;
 use darner_e2e::registry::comparison::image::SimulatedImage;
 use darner_e2e::registry::comparison::registry::{
@@ -104,46 +105,54 @@ fn containerd_with_a_paid_account_gets_the_new_image() {
 #[test]
 #[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_shows_the_error_of_the_registry_and_not_that_of_the_mirror() {
-    scene::run("decides_containerd_errors", async |scene| {
-        let held = image(1, 64);
-        let registry = registry(|it| it.push_private(PRIVATE, TAG, &held, &["alice"])).await?;
-        registry.state().revoked.extend(REVOKED);
-        let mirror = mirror_of(scene, &registry).await?;
-        let url = mirror.url("registry")?;
-        let containerd = Containerd::start(scene, "containerd", &url).await?;
-        for (name, entry) in [
-            (&*registry.name, "/digests/first"),
-            ("127.0.0.1:31999", "/first"),
-        ] {
-            containerd.fall_back(name, &format!("{url}{entry}"), &registry.url(RUNTIME))?;
-            for (account, tag, cause) in [
-                (None, TAG, "access denied"),
-                (REVOKED, TAG, "access denied"),
-                (ALICE, "v2", "not found"),
+    // containerd 1 and 2 choose differently among their hosts' errors.
+    let releases = [Release::Bookworm, Release::Forky];
+    scene::run_each(
+        "decides_containerd_errors",
+        releases,
+        async |scene, release| {
+            std::fs::write(scene.path("names"), "127.0.0.1 localhost\n")?;
+            let system = System::of(release, &scene.path("names"));
+            let held = image(1, 64);
+            let registry = registry(|it| it.push_private(PRIVATE, TAG, &held, &["alice"])).await?;
+            registry.state().revoked.extend(REVOKED);
+            let mirror = mirror_of(scene, &registry).await?;
+            let url = mirror.url("registry")?;
+            let containerd = Containerd::start_of(system, scene, "containerd", &url).await?;
+            for (name, entry) in [
+                (&*registry.name, "/digests/first"),
+                ("127.0.0.1:31999", "/first"),
             ] {
-                let password = account.map(password);
-                let (reference, login) = (
-                    format!("{name}/{PRIVATE}:{tag}"),
-                    account.zip(password.as_deref()),
-                );
-                let error = format!("{:?}", containerd.pull_as(&reference, login).await);
-                ensure!(
-                    error.contains(cause),
-                    "{account:?} pulls {reference}: {error}"
-                );
-                ensure!(
-                    cause == "not found" || !error.contains("not found"),
-                    "{error}"
-                );
+                containerd.fall_back(name, &format!("{url}{entry}"), &registry.url(RUNTIME))?;
+                for (account, tag, cause) in [
+                    (None, TAG, "access denied"),
+                    (REVOKED, TAG, "401"),
+                    (ALICE, "v2", "not found"),
+                ] {
+                    let password = account.map(password);
+                    let (reference, login) = (
+                        format!("{name}/{PRIVATE}:{tag}"),
+                        account.zip(password.as_deref()),
+                    );
+                    let error = format!("{:?}", containerd.pull_as(&reference, login).await);
+                    ensure!(
+                        error.contains(cause),
+                        "{account:?} pulls {reference}: {error}"
+                    );
+                    ensure!(
+                        cause == "not found" || !error.contains("not found"),
+                        "{error}"
+                    );
+                }
+                let reference = format!("{name}/{PRIVATE}:{TAG}");
+                let id = containerd
+                    .pull_as(&reference, ALICE.zip(Some(&*password("alice"))))
+                    .await?;
+                check_image(&id, &held, &registry)?;
             }
-            let reference = format!("{name}/{PRIVATE}:{TAG}");
-            let id = containerd
-                .pull_as(&reference, ALICE.zip(Some(&*password("alice"))))
-                .await?;
-            check_image(&id, &held, &registry)?;
-        }
-        Ok(())
-    });
+            Ok(())
+        },
+    );
 }
 
 /// The comparisons are only as good as their client.
