@@ -18,7 +18,7 @@ use super::{IndexChange, IndexFault, IndexTable, StoreError, guarded, move_aside
 
 /// Changes for which no caller waits are written within this time: the most that a power failure
 /// loses.
-const WRITE_WITHIN: Duration = Duration::from_secs(5);
+const WRITE_WITHIN: Duration = Duration::from_secs(2);
 /// More queued bytes than this are written immediately.
 const MAX_WAITING: usize = 8 << 20;
 
