@@ -16,7 +16,7 @@ use darner_mirror_store::StoreError;
 use darner_mirror_swarm::peers::WantedHashes;
 use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
 use darner_proto::file::ContentOrigin;
-use darner_proto::id::{Host, HostId};
+use darner_proto::id::{Host, HostId, Role};
 use darner_proto::name::RegistryName;
 use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
@@ -364,8 +364,11 @@ impl DownloadDriver {
         let shared = &self.context.shared;
         let is_awaited =
             self.state.need().is_awaited() || self.context.parted.is_under_way(&shared.digest);
-        let mut interest = shared.interest.lock();
-        interest.has_ended(now, is_awaited, self.state.has_children())
+        let has_children = self.context.swarm.me().role == Role::Seed && self.state.has_children();
+        shared
+            .interest
+            .lock()
+            .has_ended(now, is_awaited, has_children)
     }
 
     /// Called when a client has joined, which may have a login.

@@ -3,14 +3,17 @@
 //! A download usually goes on when its client leaves, since the next pull will need the content. Two kinds end early, and keep
 //! their pieces on disk:
 //!
-//! - One whose pre-pull was cancelled. Its children do not count, because the nodes of a job are each other's children.
-//! - One that a seed runs only for children on which no client has waited, once those have left. A node may get its
-//!   cancellation a moment after the seed, and start the seed's download again.
+//! - One whose pre-pull was cancelled. The nodes of a job are each other's children, so children do not keep it. A seed only
+//!   lets them go first, since a child that is left would start its download again.
+//! - One that a seed runs only for children on which no client has waited, once those have left. A child may get its
+//!   cancellation much later than the seed.
 
 use std::time::Duration;
 
 /// In this time the next order for the same content can take a cancelled download over.
 const AFTER_CANCEL: Duration = Duration::from_millis(500);
+/// In this time the children of a seed have usually got the same cancellation.
+const CHILDREN_GO_FIRST: Duration = Duration::from_secs(3);
 /// In this time the first child finds a seed that has got a lease.
 const WITHOUT_CHILDREN: Duration = Duration::from_secs(2);
 
@@ -39,7 +42,7 @@ impl DownloadInterest {
         self.purpose = DownloadPurpose::Children;
     }
 
-    /// Called at each tick. `is_awaited` says that a client waits, here or at a child.
+    /// Called at each tick. `is_awaited` says that a client waits, here or at a child. Only a seed passes `has_children`.
     pub(crate) fn has_ended(
         &mut self,
         now: Duration,
@@ -53,6 +56,7 @@ impl DownloadInterest {
             _ if is_awaited || self.followers > 0 => None,
             DownloadPurpose::Store => None,
             DownloadPurpose::Children => (!has_children).then_some(WITHOUT_CHILDREN),
+            DownloadPurpose::Cancelled if has_children => Some(CHILDREN_GO_FIRST),
             DownloadPurpose::Cancelled => Some(AFTER_CANCEL),
         };
         self.unwanted_since = delay.map(|_| self.unwanted_since.unwrap_or(now));
@@ -92,10 +96,15 @@ mod tests {
             FOLLOWED,
             WAITING_CHILD,
             WAITING_CHILD,
-            CHILD,
-            CHILD,
+            ALONE,
+            ALONE,
         ];
         assert_eq!(end(DownloadPurpose::Cancelled, &seconds), Some(5));
+        assert_eq!(
+            end(DownloadPurpose::Cancelled, &[CHILD, CHILD, ALONE]),
+            Some(2)
+        );
+        assert_eq!(end(DownloadPurpose::Cancelled, &[CHILD; 9]), Some(3));
     }
 
     #[test]

@@ -393,14 +393,20 @@ fn a_cancelled_job_and_a_removed_pin_stop_all_downloads_that_no_client_waits_for
             Ok(())
         };
         let wait_for_more = async |before: u64| {
-            wait::until_true("progress", || log.blob_bytes(image) > before + SLOW).await
+            wait::until_true("progress", || log.blob_bytes(image) > before + SLOW / 2).await
         };
-        upstream.throttle(Some(SLOW / 2));
+        let rate = SLOW / 4;
+        upstream.throttle(Some(rate));
         let id = begin(scene, &name)?;
         wait_for_more(0).await?;
         run(&["job", "cancel", &id])?;
+        let at_cancel = log.blob_bytes(image);
         let sent = wait_for_rest(&cluster, &upstream, image).await?;
-        ensure!(sent < image.bytes() / 3, "{sent} bytes were read");
+        let seconds = (sent - at_cancel) / rate;
+        ensure!(
+            seconds < 10 && sent < image.bytes(),
+            "the registry went on for {seconds} s"
+        );
 
         run(&["pin", "create", "base", &name])?;
         wait_for_more(sent).await?;
@@ -409,7 +415,7 @@ fn a_cancelled_job_and_a_removed_pin_stop_all_downloads_that_no_client_waits_for
         let response = request.send().await?;
         run(&["pin", "rm", "base"])?;
         let stop = async {
-            tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+            tokio::time::sleep(std::time::Duration::from_secs(6)).await;
             upstream.throttle(None);
         };
         let (body, ()) = tokio::join!(response.bytes(), stop);
