@@ -871,7 +871,9 @@ async fn a_pattern_of_registries_is_not_called_reachable() {
         .await
         .page("/upstreams")
         .await;
-    assert_eq!(page.matches(">reachable<").count(), 1, "{page}");
+    // No read has succeeded yet, so the one registry is not called reachable either.
+    assert_eq!(page.matches(">not known<").count(), 1, "{page}");
+    assert!(!page.contains(">reachable<"), "{page}");
     assert_eq!(page.matches("Other hosts that match").count(), 2, "{page}");
 }
 

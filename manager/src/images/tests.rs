@@ -287,11 +287,7 @@ fn a_tag_is_shown_where_upstream_has_it_now() {
     assert_eq!(tags(&catalog, "new"), ["latest"]);
     assert!(tags(&catalog, "old").is_empty());
     catalog.retain_members(|key| *key == node("n-2"));
-    assert_eq!(
-        tags(&catalog, "old"),
-        ["latest"],
-        "nobody knows better any more"
-    );
+    assert!(tags(&catalog, "old").is_empty(), "the tag has still moved");
 }
 
 #[test]
@@ -439,17 +435,4 @@ fn a_shared_layer_counts_on_the_holders_of_all_its_images() {
         let blobs = catalog.image(visibility, &digest("app")).unwrap().blobs;
         assert_eq!(Vec::from_iter(blobs.iter().map(|it| it.nodes)), expected);
     }
-}
-
-#[test]
-fn a_tag_does_not_return_to_an_old_image_when_the_new_one_is_removed() {
-    let mut catalog = Catalog::default();
-    let mut new = HeldImage::clone(&held("new", "a/app", false, &[]));
-    new.names[0].tags[0].checked_ms = 2;
-    let old = held("old", "a/app", false, &[]);
-    catalog.apply(&node("one"), full_report(vec![old], Vec::new()));
-    catalog.apply(&node("two"), full_report(vec![Arc::new(new)], Vec::new()));
-    catalog.apply(&node("two"), full_report(Vec::new(), Vec::new()));
-    let rows = catalog.list(Visibility::All, &ImageFilter::default(), None, 9);
-    assert!(rows.len() == 1 && rows[0].tags.is_empty(), "{rows:?}");
 }

@@ -141,7 +141,7 @@ async fn the_overview_adds_up_what_nodes_count() {
     let expected = json!([{
         "registry": "docker.io", "nodes": 2, "requests": 4, "bytes": 20, "errors": 0,
         "limit": 100, "remaining": 0, "quiet_until": null, "failing": null,
-        "resets_at": 50_700, "window_seconds": 21_600, "last_error": null,
+        "resets_at": 50_700, "window_seconds": 21_600, "last_error": null, "last_success_ms": null,
     }]);
     assert_eq!(upstreams["items"], expected);
 
