@@ -151,7 +151,13 @@ fn reason_cell(pull: &WithJson<PullView>) -> String {
         None if pull.record.resolution == OPENED_IN_OUTAGE => {
             "served without a check of access, since the registry was down".to_owned()
         }
-        None if pull.record.outcome == PullOutcome::Unknown => pull.record.detail.clone(),
+        None if matches!(
+            pull.record.outcome,
+            PullOutcome::Failed | PullOutcome::Unknown
+        ) && pull.text("/problem").is_empty() =>
+        {
+            pull.record.detail.clone()
+        }
         None => pull.text("/problem"),
     }
 }

@@ -122,7 +122,7 @@ pub(super) fn pull_table(
             @if record.kind == PullKind::Preheat { span.note { " preheat" } }
             @if let Some(pod) = pod.filter(|it| !it.is_empty()) { p.reason { (text::breakable(&pod)) } }
             @if let Some(problem) = record.problem { (text::brief(&reason_text(problem, &record.detail))) }
-            @else if record.outcome == PullOutcome::Unknown { (text::brief(&record.detail)) }
+            @else if matches!(record.outcome, PullOutcome::Failed | PullOutcome::Unknown) { (text::brief(&record.detail)) }
         }
     };
     let table = ConsoleTable::<SizedPull>::new(caption)

@@ -18,6 +18,7 @@ macro_rules! embedded {
             3 "0003_rules_without_passwords",
             4 "0004_traffic",
             5 "0005_privacy",
+            6 "0006_interrupted_pulls",
         ))
     };
     ($directory:literal) => {

@@ -52,7 +52,7 @@ pub(super) const RUNNING_EXPIRY_MS: u64 = 30_000;
 const MAX_CANDIDATES: u64 = 4096;
 
 const SELECT: &str =
-    "SELECT node, record, reported_ms, namespace, pod, ready_ms, queued_ms, download_ms
+    "SELECT node, record, outcome, reported_ms, namespace, pod, ready_ms, queued_ms, download_ms
     FROM pull LEFT JOIN pod_wait USING (id, node)";
 const UPSERT: &str = "INSERT INTO pull
     (id, node, ring, ring_offset, reported_ms, name, private, outcome, started_ms, duration_ms, bytes, record) VALUES ?
@@ -178,8 +178,9 @@ pub(super) async fn list(
     let fresh = now_ms.saturating_sub(RUNNING_EXPIRY_MS);
     let if_asked = |outcome| (filter.outcome == Some(outcome)).then_some([fresh]);
     let outcome = filter.outcome.filter(|it| *it != PullOutcome::Unknown);
-    // The ring has an index.
-    let ring = outcome.and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
+    // The ring has an index. A row in the ring of running pulls can be marked as failed.
+    let ring = outcome.filter(|it| *it != PullOutcome::Failed);
+    let ring = ring.and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
     let conditions = visible(visibility, now_ms)
         .and_term("(name LIKE ? ESCAPE '!' OR name LIKE ? ESCAPE '!')", names)
         .and_term(
@@ -194,8 +195,12 @@ pub(super) async fn list(
         .and("outcome =", outcome.map(PullOutcome::as_str))
         .and_term("reported_ms > ?", if_asked(PullOutcome::Running))
         .and_term(
-            "ring = 'running' AND reported_ms <= ?",
+            "ring = 'running' AND outcome = 'running' AND reported_ms <= ?",
             if_asked(PullOutcome::Unknown),
+        )
+        .and_term(
+            "ring IN (?, ?)",
+            if_asked(PullOutcome::Failed).map(|_| ["unserved", "running"]),
         )
         .and_term(
             "ring <> 'checked' AND (ring <> 'running' OR bytes > 0 OR duration_ms >= ?)",
@@ -266,7 +271,13 @@ fn parse(row: &AnyRow, visibility: Visibility, now_ms: u64) -> Option<PullView> 
     let silent_ms =
         now_ms.saturating_sub(row.try_get::<i64, _>("reported_ms").ok()?.unsigned_abs());
     let pull = if record.outcome == PullOutcome::Running && silent_ms >= RUNNING_EXPIRY_MS {
-        PullView::interrupted(node, record)
+        let is_failed = row.try_get::<String, _>("outcome").ok()? == PullOutcome::Failed.as_str();
+        let outcome = if is_failed {
+            PullOutcome::Failed
+        } else {
+            PullOutcome::Unknown
+        };
+        PullView::interrupted(node, PullRecord { outcome, ..record })
     } else {
         PullView::new(node, record)
     };

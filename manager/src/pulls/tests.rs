@@ -715,3 +715,36 @@ async fn the_search_finds_a_pull_by_its_node_and_by_the_start_of_its_id() {
         assert_eq!(text.contains("/pulls/abcdef123456"), is_found, "{wanted}");
     }
 }
+
+#[tokio::test]
+async fn a_silent_pull_that_0_7_0_has_listed_as_failed_keeps_that_outcome() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let mut silent = report("a", 1, Vec::new());
+        silent.1.running = Vec::from_iter((1..=2).map(|id| PullRecord {
+            outcome: PullOutcome::Running,
+            ..record(id, "r.test/app")
+        }));
+        let (mut writer, _) = manager(&database);
+        writer.store(&[silent], now_ms() - HOUR_MS).await.unwrap();
+        let mut tx = database.begin().await.unwrap();
+        for sql in [
+            "INSERT INTO interrupted_pull SELECT id, node, record FROM pull WHERE id = 1",
+            "DELETE FROM _darner_additions WHERE version = 6",
+        ] {
+            tx.run(sqlx::query(sql)).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        database.close().await;
+
+        let (_, history) = manager(&test_db.open().await);
+        for (id, outcome) in [(1, PullOutcome::Failed), (2, PullOutcome::Unknown)] {
+            let filter = PullFilter {
+                outcome: Some(outcome),
+                ..PullFilter::default()
+            };
+            let found = history.list(Visibility::All, &filter, 9).await.unwrap();
+            assert_eq!((ids(&found), found[0].record.outcome), (vec![id], outcome));
+        }
+    }
+}

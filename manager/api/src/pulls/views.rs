@@ -82,9 +82,8 @@ impl PullView {
         }
     }
 
-    /// A pull that was running when its node last reported it.
+    /// A pull that was running when its node last reported it, with the outcome that it gets instead.
     pub fn interrupted(node: String, mut record: PullRecord) -> Self {
-        record.outcome = PullOutcome::Unknown;
         record.detail = "its node has stopped reporting".to_owned();
         Self::new(node, record)
     }
