@@ -130,7 +130,8 @@ mod timed {
             let pulls = futures_util::future::try_join_all(clients.iter().map(pull));
             let (_, savings) = tokio::try_join!(pulls, sample)?;
             let (middle, last) = (savings[savings.len() / 2], savings[savings.len() - 1]);
-            ensure!(0 < middle && middle < last, "{savings:?}");
+            // The true saving levels off while clients wait for a piece, so it need not rise in between.
+            ensure!(middle.min(last) > i64::try_from(slack)?, "{savings:?}");
             Ok(())
         });
     }
