@@ -141,6 +141,9 @@ pub(super) async fn change(
         // Even an empty change would end the account's sessions.
         if wanted.role.is_some() || wanted.password.is_some() {
             operations::people::change(&api, visit.authorized()?, change, wanted).await?;
+        } else {
+            // The account may be gone.
+            page_of(&api, &visit, &name, &submitted).await?;
         }
         Ok::<_, Problem>(())
     };
