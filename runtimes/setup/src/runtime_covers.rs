@@ -108,7 +108,7 @@ fn of_containerd(host: &HostRoot, mirror: &str, signs: RuntimeSigns) -> Option<R
     covers.if_mirror_is_named()
 }
 
-/// `daemon.json` names the mirror only for the classic image store, which pulls past the files in `certs.d`.
+/// Setup names the mirror in `daemon.json` if Docker may have the classic image store, which pulls past the files in `certs.d`.
 fn of_docker(host: &HostRoot, mirror: &str) -> Option<RuntimeCovers> {
     let text = host.text(docker::FILE).unwrap_or_default();
     let settings: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
@@ -119,11 +119,14 @@ fn of_docker(host: &HostRoot, mirror: &str) -> Option<RuntimeCovers> {
     let urls = urls.filter_map(serde_json::Value::as_str);
     let hub = cover_of(urls, mirror, RuntimeCover::NeedsFlag);
     let classic = ListedCovers::new([("docker.io".to_owned(), hub)]).if_mirror_is_named();
-    classic.or_else(|| {
-        let directories = HostsRoot::new(host, DOCKER_CERTS_DIR).directories();
-        ListedCovers::of_directories(directories, mirror, RuntimeCover::NeedsFlag)
-            .if_mirror_is_named()
-    })
+    let directories = HostsRoot::new(host, DOCKER_CERTS_DIR).directories();
+    let of_files = ListedCovers::of_directories(directories, mirror, RuntimeCover::NeedsFlag)
+        .if_mirror_is_named();
+    if settings["features"]["containerd-snapshotter"] == true {
+        of_files.or(classic)
+    } else {
+        classic.or(of_files)
+    }
 }
 
 /// Podman and CRI-O. A later file's table replaces an earlier one for the same registry.
@@ -296,6 +299,22 @@ mod tests {
         ] {
             let found = covers(&[(path, &text)], RuntimeSigns::default());
             assert_eq!(found, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn dockers_image_store_decides_which_files_count() {
+        for (is_containerd_store, expected) in [(true, HeldTags), (false, Bypassed)] {
+            let daemon = serde_json::json!({
+                "features": { "containerd-snapshotter": is_containerd_store },
+                "registry-mirrors": [format!("http://{MIRROR}")],
+            });
+            let (daemon, both) = (daemon.to_string(), hosts(&["/first", ""]));
+            let files = [
+                (&docker::FILE[1..], &*daemon),
+                ("etc/docker/certs.d/r.test/hosts.toml", &both),
+            ];
+            assert_eq!(covers(&files, RuntimeSigns::default())[1], expected);
         }
     }
 
