@@ -183,7 +183,10 @@ async fn the_layers_of_an_artifact_are_fetched_only_if_containerd_has_its_manife
         format!("GET /v2/a/blobs/{layer}")
     });
     let folder = Some(runtime.path().to_owned());
-    let front = RegistryFront::with(&fake, |it| it.store.runtime_content = folder).await;
+    let front = RegistryFront::with(&fake, |it| {
+        (it.store.runtime_content, it.store.keep_free) = (folder, Some(0));
+    })
+    .await;
     for tag in ["inspected", "pulled"] {
         let manifest = front.get(&format!("/v2/a/manifests/{tag}")).await;
         assert_eq!(manifest.status(), 200);

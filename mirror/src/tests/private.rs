@@ -422,10 +422,9 @@ async fn a_403_ends_a_grant_only_if_it_is_for_a_known_name() {
         );
         assert_eq!(fake.asked(""), requests + 1);
         fake.fail(Some(StatusCode::BAD_GATEWAY));
-        let by_tag = front
-            .send(Method::GET, "/v2/alice/app/manifests/v1", &[ALICE])
-            .await;
-        assert_eq!(by_tag.status(), expected);
+        let manifest = format!("/v2/alice/app/manifests/{}", image.manifest);
+        let manifest = front.send(Method::GET, &manifest, &[ALICE]).await;
+        assert_eq!(manifest.status(), expected);
     }
 }
 

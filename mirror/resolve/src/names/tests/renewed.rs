@@ -222,6 +222,9 @@ async fn a_tag_from_the_runtime_blocks_an_older_image_until_the_registry_confirm
             ..pulled_long_ago(&mirror, older)
         };
         let (resolver, repository) = (&mirror.resolver, &name.repository);
+        for node in [&seed, &mirror] {
+            node.store.protect(repository, &[name.target()]);
+        }
         let chosen = async || {
             let question = ClaimQuestion::new(repository, &name.reference);
             let claims = resolver.search_tag(&question, Vec::new()).await;
@@ -233,7 +236,8 @@ async fn a_tag_from_the_runtime_blocks_an_older_image_until_the_registry_confirm
                 .await;
         }
         resolver.keep_runtime_tag(&name);
-        assert_eq!(chosen().await.is_ok(), is_served);
+        let unconfirmed = is_served.then_some(false).ok_or(TagGap::Superseded);
+        assert_eq!(chosen().await, unconfirmed);
 
         fake.tag("a", "v1", if is_current { digest } else { older });
         let manifest = RuntimeManifest {
