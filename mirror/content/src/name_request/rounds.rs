@@ -52,7 +52,10 @@ impl ResolveCall<'_> {
                 self.step_for_held_tag(&failure, has_stayed_down).await,
                 count,
             ) {
-                (HeldTagStep::Serve, _) => return (decision, Some(failure)),
+                (HeldTagStep::Serve, _) => {
+                    let rechecked = self.recheck_at_mirrors(&failure).boxed().await;
+                    return (rechecked.unwrap_or(decision), Some(failure));
+                }
                 (HeldTagStep::AskAgain, Some(count)) => {
                     sleep_until(count.next_attempt_at(asked_at)).await;
                     self.begin_again().boxed().await;
@@ -120,6 +123,22 @@ impl ResolveCall<'_> {
             is_asked_directly: self.upstream.is_asked_directly(),
             has_stayed_down,
         }
+    }
+
+    /// Without seeds, no other node has asked the registry, which may fail for this one alone and have deleted the tag. `None` if the
+    /// held tag stands without that. After a failed connection, [`ResolveCall::cover`] has asked already.
+    async fn recheck_at_mirrors(&self, failure: &RegistryFailure) -> Option<Decision> {
+        let resolver = &self.service.0.resolver;
+        let is_needed = self.caller.held_tags == HeldTags::InOutage
+            && failure.cause() != FailureCause::Unreachable
+            && self.facts.may_be_public()
+            && !resolver.has_seeds(self.repository)
+            && !self.service.is_assumed_down(&self.upstream);
+        is_needed.then_some(())?;
+        resolver
+            .have_mirrors_look_up(self.repository, self.target)
+            .await;
+        Some(self.cover(failure).await)
     }
 
     fn withhold(&self, held: Decision, failure: &RegistryFailure) -> Decision {
