@@ -233,6 +233,10 @@ impl OutageKind {
         )
     }
 
+    pub(super) fn refuses_all(self) -> bool {
+        matches!(self, Self::RefusesEveryone | Self::DatabaseFails)
+    }
+
     pub(super) fn is_down(self) -> bool {
         !matches!(
             self,

@@ -469,13 +469,16 @@ impl AgingDrawing {
         let Some(tag) = self.held_tag() else { return };
         let node = self.any_node();
         let pull = DrawnPull::of_workload(node, DrawnName::Tag(tag));
+        let is_only_repository = self.system.is_empty();
         for _ in 0..=self.random.below(2) {
             if self.random.percent(80) {
                 self.push(tag, None);
             }
-            // A request that hangs is never answered, which is no brief failure.
+            // A request that hangs is never answered, which is no brief failure. Without a second public repository, a refusal of
+            // everyone withdraws the first.
+            let is_unfit = |it: OutageKind| it.hangs() || it.refuses_all() && is_only_repository;
             let outage = self.outage().map(|it| {
-                if it.hangs() {
+                if is_unfit(it) {
                     OutageKind::Unavailable
                 } else {
                     it
