@@ -111,6 +111,11 @@ fn a_deletion_stands_while_another_mirror_reaches_the_registry() -> Result<()> {
 }
 
 #[test]
+fn layers_do_not_wait_for_a_cache_that_hangs() -> Result<()> {
+    report::run(&fixed::moved_behind_hanging_cache())
+}
+
+#[test]
 fn a_gateways_404_does_not_show_which_names_were_refused_before() -> Result<()> {
     report::run(&fixed::refused_before_gateway_fails())
 }

@@ -296,3 +296,19 @@ pub(crate) fn deleted_while_failing_for_holder(fault: RouteFault) -> History {
     drawing.pull(holder, image.by_tag());
     drawing.into_history()
 }
+
+/// A mirror's cache hangs, and its runtime pulls a moved tag. The other mirror resolves the manifests, and no node holds the layers.
+pub(crate) fn moved_behind_hanging_cache() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
+    let [node, _] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd));
+    // The other mirror is the first owner of only some repositories.
+    let images = [(); 3].map(|()| drawing.push_to_new_repository(Some(HUB), None));
+    images.iter().for_each(|it| drawing.pull(node, it.by_tag()));
+    let how = Disturbance::WithoutRoute(RouteFault::HangingCache);
+    drawing.add(AgingEvent::Disturb(vec![Member::Mirror(node)], how));
+    for image in images {
+        drawing.push(image.tag, None);
+        drawing.pull(node, image.by_tag());
+    }
+    drawing.into_history()
+}
