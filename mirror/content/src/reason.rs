@@ -91,7 +91,7 @@ reasons! {
     Self::Undescribed => "granted_but_undescribed", "The registry has accepted the client, but did not report the content's digest and size.";
     Self::ManifestFailed => "manifest_of_pull_failed", "The manifest of the same pull has just failed.";
     Self::Unproved => "not_sent_by_this_registry", "The node holds the content, but has no proof that this registry serves it.";
-    Self::StorageUnreachable => "blob_storage_unreachable", "The mirror cannot reach the storage to which the registry redirects for layers.";
+    Self::StorageUnreachable => "blob_storage_unreachable", "The mirror cannot reach the storage to which the registry redirects for layers, or its proxy or cache hangs.";
 }
 
 #[cfg(test)]
