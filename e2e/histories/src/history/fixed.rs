@@ -188,15 +188,17 @@ pub(crate) fn new_image_after_lost_route() -> History {
     drawing.into_history()
 }
 
-/// The registry has refused an anonymous client a held private image, and a gateway then responds with 404 to everything.
+/// A gateway responds with 404 to everything. Its first 404, for a held private image, comes so soon that it counts as the registry's.
 pub(crate) fn refused_before_gateway_fails() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let holder = drawing.join(RuntimeKind::Containerd);
     let image = drawing.push_as(Access::Unlisted, Some(COMPANY), None);
     drawing.pull(holder, image.by_tag());
+    // The mirror then has a token for anonymous requests.
+    drawing.pull_as(holder, image.by_digest(), Login::Anonymous);
+    drawing.add(AgingEvent::OutageBegins([OutageKind::NoRoute; 2]));
     drawing.pull_as(holder, image.by_digest(), Login::Anonymous);
     drawing.pass(HOUR);
-    drawing.add(AgingEvent::OutageBegins([OutageKind::NoRoute; 2]));
     drawing.add(AgingEvent::Check(holder));
     drawing.into_history()
 }
@@ -216,24 +218,27 @@ pub(crate) fn beside_slow_holder(outage: OutageKind, stall: Duration) -> History
     drawing.into_history()
 }
 
-/// A runtime pulls a moved tag past mirrors without a route. Days later, a client requests the previous image by digest, in an outage
+/// Runtimes pull a moved tag past mirrors without a route. Days later, a client requests the previous image by digest, in an outage
 /// that is covered for a day.
 pub(crate) fn previous_image_after_direct_pull() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
-    let nodes = [(); 3].map(|()| drawing.join(RuntimeKind::Containerd));
-    let images = nodes.map(|node| {
-        let image = drawing.push_to_new_repository(Some(COMPANY), None);
-        drawing.pull(node, image.by_tag());
-        image
-    });
+    let holder = drawing.join(RuntimeKind::Containerd);
+    let others = [(); 3].map(|()| drawing.join(RuntimeKind::Docker));
+    // The holder is no owner of some of these repositories.
+    let images = [(); 4].map(|()| drawing.push_to_new_repository(Some(COMPANY), None));
+    images
+        .iter()
+        .for_each(|it| drawing.pull(holder, it.by_tag()));
     let unreachable = Disturbance::WithoutRoute(RouteFault::Unreachable);
     drawing.add(AgingEvent::Disturb(
-        nodes.map(Member::Mirror).into(),
+        drawing.model.members().collect(),
         unreachable,
     ));
     for image in images {
         drawing.push(image.tag, None);
-        drawing.pull(nodes[0], image.by_tag());
+        others
+            .iter()
+            .for_each(|it| drawing.pull(*it, image.by_tag()));
     }
     drawing.add(AgingEvent::Recover);
     for time in [HOUR, LONG_STEP, LONG_STEP] {
@@ -242,6 +247,12 @@ pub(crate) fn previous_image_after_direct_pull() -> History {
     drawing.add(AgingEvent::OutageBegins(
         [OutageKind::UntrustedCertificate; 2],
     ));
+    drawing.add(AgingEvent::Disturb(
+        vec![Member::Mirror(holder)],
+        Disturbance::Expired,
+    ));
+    drawing.add(AgingEvent::Check(holder));
+    drawing.add(AgingEvent::Recover);
     drawing.check_new_containerd();
     drawing.into_history()
 }
