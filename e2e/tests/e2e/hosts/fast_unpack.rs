@@ -151,8 +151,8 @@ fn layers_that_containerd_has_are_not_fetched_again() {
         upstream.throttle(SLOW);
         let (first, second, ()) =
             tokio::try_join!(node.pull(&images[0]), node.pull(&images[1]), async {
-                // The base, and the two layers that wait for it.
-                node.wait_for_ingests(3).await?;
+                let has_top = |it: &TestImage| node.containerd.blob_file(&it.blobs[1]).exists();
+                wait::until_true("both upper layers", || images.iter().all(has_top)).await?;
                 upstream.throttle(None);
                 Ok(())
             })?;

@@ -233,10 +233,10 @@ fn an_index_with_gzip_and_zstd_is_unpacked_from_its_first_manifest() {
                     InjectedFault::Late(1),
                 ));
             }
-            check(node.pull(&image).await?, 1, "")?;
+            node.containerd.pull(&image.reference(NAME)).await?;
             check_labels(&node, &image).await?;
             node.check_export(&image).await?;
         }
-        Ok(())
+        node.check_counts(2, 0, "").await
     });
 }
