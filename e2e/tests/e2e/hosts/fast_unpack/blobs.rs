@@ -235,7 +235,11 @@ fn an_index_with_gzip_and_zstd_is_unpacked_from_its_first_manifest() {
             }
             node.containerd.pull(&image.reference(NAME)).await?;
             check_labels(&node, &image).await?;
-            node.check_export(&image).await?;
+            let listed = ctr(&node.containerd, "images check").await?;
+            ensure!(
+                listed.contains(tag) && !listed.contains("incomplete"),
+                "{listed}"
+            );
         }
         node.check_counts(2, 0, "").await
     });
