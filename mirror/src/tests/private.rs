@@ -54,7 +54,7 @@ pub(super) async fn pull(
     }
 }
 
-async fn check_served_by_digest(
+pub(super) async fn check_served_by_digest(
     front: &RegistryFront,
     image: &MockImage,
     credential: (&str, &str),

@@ -45,7 +45,8 @@ async fn a_deleted_private_tag_is_served_to_no_client_while_the_registry_is_down
     let fake = MockRegistry::start();
     fake.image("a", 10);
     fake.allow("a", &["Bearer one", "Bearer two"]);
-    let front = RegistryFront::start(&fake).await;
+    let listed = vec!["reg.test/a".parse().unwrap()];
+    let front = RegistryFront::with(&fake, |it| it.registry.open_in_outage = listed).await;
     let status = async |token| {
         let headers = [("authorization", token)];
         let response = front.send(reqwest::Method::GET, "/v2/a/manifests/v1", &headers);

@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 
-use super::private::{ALICE, BOB, pull};
+use super::private::{ALICE, BOB, check_served_by_digest, pull};
 use super::*;
 
 /// An image in `repository` with its own manifest, which lists these blobs.
@@ -61,7 +61,7 @@ async fn image_under_a_second_name_is_served_during_an_outage() {
     let head_response = front.send(Method::HEAD, tag, &[ALICE]).await;
     assert_eq!(head_response.status(), 200);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    pull(&front, "alice/app", &base.layer, ALICE).await;
+    check_served_by_digest(&front, &same, ALICE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
