@@ -116,6 +116,11 @@ fn layers_do_not_wait_for_a_cache_that_hangs() -> Result<()> {
 }
 
 #[test]
+fn a_listed_tag_does_not_step_back_after_a_403_for_the_mirror() -> Result<()> {
+    report::run(&fixed::moved_while_mirrors_are_refused())
+}
+
+#[test]
 fn a_gateways_404_does_not_show_which_names_were_refused_before() -> Result<()> {
     report::run(&fixed::refused_before_gateway_fails())
 }

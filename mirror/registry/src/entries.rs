@@ -10,10 +10,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use darner_mirror_content::HeldTags;
 use darner_mirror_frontend::respond::Reply;
 use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::RegistryHealth;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -181,9 +182,22 @@ impl RegistryFront {
                     self.follow_own_try(call, true);
                 }
             }
+            // The registry may refuse this node's address with 403, and still serve the runtime.
+            Ok(reply)
+                if reply.response.status() == StatusCode::FORBIDDEN
+                    && self.content.opens_in_outage(repository)
+                    && self.is_refused_by(&repository.registry) =>
+            {
+                self.follow_own_try(call, true);
+            }
             _ => {}
         }
         reply
+    }
+
+    fn is_refused_by(&self, registry: &RegistryName) -> bool {
+        let upstream = self.upstreams.get(registry);
+        upstream.is_some_and(|it| it.status(None).health == RegistryHealth::RefusingNode)
     }
 
     pub(crate) fn held_tags_for(&self, call: &RegistryCall<'_>) -> HeldTags {

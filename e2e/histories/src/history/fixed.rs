@@ -323,3 +323,22 @@ pub(crate) fn moved_behind_hanging_cache() -> History {
     }
     drawing.into_history()
 }
+
+/// The registry refuses the mirrors' addresses, and a runtime pulls a listed tag that has moved. An outage follows.
+pub(crate) fn moved_while_mirrors_are_refused() -> History {
+    let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
+    let node = drawing.join(RuntimeKind::Containerd);
+    let old = drawing.push_as(Access::Listed, Some(COMPANY), None);
+    drawing.pull(node, old.by_tag());
+    let how = Disturbance::WithoutRoute(RouteFault::Forbidden);
+    drawing.add(AgingEvent::Disturb(vec![Member::Mirror(node)], how));
+    // The mirror forgets the registry's challenge.
+    drawing.pass(RENEWED_WITHIN);
+    drawing.push(old.tag, None);
+    drawing.pull(node, old.by_tag());
+    drawing.add(AgingEvent::Recover);
+    drawing.pass(HOUR);
+    drawing.add(AgingEvent::OutageBegins([OutageKind::Unavailable; 2]));
+    drawing.check_new_containerd();
+    drawing.into_history()
+}
