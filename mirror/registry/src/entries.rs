@@ -209,6 +209,26 @@ impl RegistryFront {
         }
     }
 
+    /// The setting that a client needs, if it asks for a tag where it gets no held one.
+    pub(crate) fn remedy_at_entry(&self, call: &RegistryCall<'_>) -> Option<&'static str> {
+        let is_tag = matches!(
+            call.request.object,
+            RequestedObject::Manifest(Reference::Tag(_))
+        );
+        if !is_tag || self.held_tags_for(call) != HeldTags::OnlyIfAssumedDown {
+            return None;
+        }
+        Some(match call.entry {
+            _ if self.is_public_only => "pods get a held tag only with assume_down",
+            MirrorEntry::First => {
+                "Docker, Podman and CRI-O get a held tag only after `darner setup --held-tags`, or with assume_down"
+            }
+            _ => {
+                "settings with /redirect get a held tag only after another `darner setup`, or with assume_down"
+            }
+        })
+    }
+
     /// The refusal in place of a held tag. It reads as if the tag were not held, and the last entry does not repeat it.
     pub(crate) fn withhold(
         &self,
@@ -220,18 +240,9 @@ impl RegistryFront {
         if call.is_head() && !self.is_public_only {
             self.follow_own_try(call, is_private);
         }
-        let remedy = match call.entry {
-            _ if self.is_public_only => "pods get a held tag only with assume_down",
-            MirrorEntry::First if call.is_containerd() => {
-                "containerd tries the registry itself before it gets a held tag"
-            }
-            MirrorEntry::First => {
-                "Docker, Podman and CRI-O get a held tag only after `darner setup --held-tags`, or with assume_down"
-            }
-            _ => {
-                "settings with /redirect get a held tag only with assume_down; repeat `darner setup`"
-            }
-        };
+        let remedy = self
+            .remedy_at_entry(call)
+            .unwrap_or("containerd tries the registry itself before it gets a held tag");
         call.record_problem(PullProblem::Unavailable, &format!("{cause}, and {remedy}"));
         RegistryRefusal {
             is_outage: false,

@@ -382,9 +382,11 @@ impl RegistryFront {
         let status = upstream.map(|it| it.status(None));
         let is_down = status.is_some_and(|it| it.health.is_down());
         let place = place_of_outage_files();
-        let cover = if !self.content.opens_in_outage(repository) {
+        let cover = if let Some(remedy) = self.remedy_at_entry(call) {
+            format!("If the registry is down, {remedy} {place}")
+        } else if !self.content.opens_in_outage(repository) {
             format!(
-                "If the image is private or only one node has it, add {repository} to open_in_outage {place}"
+                "If the next attempt fails too, and the image is private or only one node has it, add {repository} to open_in_outage {place}"
             )
         } else if is_down {
             "`darner images --outage` shows which images the nodes hold".to_owned()

@@ -131,6 +131,17 @@ fn a_first_entry_gives_digests_and_no_held_tag() {
         holder.fail(503);
         let (failing, refusal) = tokio::try_join!(failing, holder.resolve("/first", PODMAN))?;
         ensure!(refusal.status == 503, "{}", refusal.describe());
+        let request = holder
+            .client("/first")?
+            .request(Method::GET, "team/app/manifests/prod");
+        let error = format!(
+            "{:?}",
+            read(request.header("user-agent", PODMAN)).await?.body
+        );
+        ensure!(
+            error.contains("--held-tags") && !error.contains("open_in_outage"),
+            "{error}"
+        );
         ensure!(failing.body == format!(r#"{{"registries":["{NAME}"]}}"#));
         wait::until(
             "the flag in the pull and in the node's health",
