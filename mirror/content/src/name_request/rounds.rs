@@ -29,6 +29,11 @@ impl ResolveCall<'_> {
     /// The decision of the last round, with the registry's failure if there was one.
     pub(super) async fn decide_in_rounds(&mut self) -> (Decision, Option<RegistryFailure>) {
         let mut own_count = None;
+        // Quick retries are for a brief failure, and would only add to the load in an outage.
+        if self.needs_outage() && self.service.has_stayed_down(&self.repository.registry) {
+            let deadline = self.caller.budget.deadline();
+            self.begin_within(RequestBudget::of_share(deadline, ATTEMPTS_WHILE_WAITING));
+        }
         loop {
             (self.shared, self.sent) = Default::default();
             let asked_at = Instant::now();
