@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use darner_mirror_content::ResolutionReason;
 use darner_mirror_content::observer::PullTarget;
 use darner_mirror_download::waits::Bottleneck;
 use darner_proto::digest::Digest;
@@ -26,6 +27,8 @@ const SECOND: u64 = 1_000_000;
 const QUIET: u64 = 2 * SECOND;
 /// The same after a challenge: the client may be fetching a token.
 const QUIET_AFTER_CHALLENGE: u64 = 10 * SECOND;
+/// The same after containerd was sent to the registry, from which it comes back for a held tag. Its connection may take 30 seconds to fail.
+const QUIET_DURING_OWN_TRY: u64 = 35 * SECOND;
 /// How long an ended pull can be continued, and how long repeated checks of a name count as one.
 const LINGER: u64 = 60 * SECOND;
 /// More than the 127 layers that runtimes allow. Of a model's further files only the sums are kept.
@@ -398,7 +401,11 @@ impl TrackedPull {
         let has_all = |image: &ManifestListing| {
             !self.layers.is_empty() && self.whole_layers_of(image) == image.entries.len()
         };
+        let is_at_registry = self.resolution == ResolutionReason::SentToRegistry.as_str()
+            && self.client.starts_with("containerd/")
+            && self.manifests.is_empty();
         match self.problems.first() {
+            Some(_) if is_at_registry => QUIET_DURING_OWN_TRY,
             Some((_, PullProblem::NoCredentials, _)) => QUIET_AFTER_CHALLENGE,
             None if self.image().is_some_and(has_all) => 0,
             _ => QUIET,

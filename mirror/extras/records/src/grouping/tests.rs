@@ -1,3 +1,4 @@
+use darner_mirror_content::ResolutionReason;
 use darner_mirror_content::observer::PullTarget;
 use darner_mirror_download::waits::Bottleneck;
 use darner_proto::name::Reference;
@@ -39,7 +40,7 @@ impl GroupingFixture {
         let start = RequestStart {
             key: 1,
             kind: PullKind::Pull,
-            client: "test",
+            client: "containerd/2.1.9",
             repository: &repository(),
             target,
             unused_id: PullId::new(self.now),
@@ -255,6 +256,20 @@ fn a_failure_that_the_last_entry_repeats_keeps_its_cause() {
             (PullOutcome::Failed, "no route")
         );
     }
+}
+
+#[test]
+fn a_pull_goes_on_while_containerd_tries_the_registry_itself() {
+    let mut node = GroupingFixture::default();
+    let mut first = node.begin(tag("v1"));
+    first.problem = Some((PullProblem::Unavailable, "no route".to_owned()));
+    first.resolution = ResolutionReason::SentToRegistry.as_str();
+    node.end(&first);
+    let [] = node.ended_after(30);
+    node.manifest(tag("v1"), 1, &[10]);
+    node.layer(10);
+    let [EndedPull { record, .. }] = node.ended_after(2);
+    assert_eq!(record.outcome, PullOutcome::Complete);
 }
 
 #[test]
