@@ -49,7 +49,7 @@ function follow(main) {
   }
 
   function warn() {
-    warning.textContent = `The manager has not updated this page since ${heardAt.toLocaleTimeString()}, so it may be out of date.`;
+    warning.textContent = `The manager has not updated this page since ${heardAt.toISOString().slice(11, 19)} UTC, so it may be out of date.`;
     main.before(warning);
     state.textContent = "Not live";
     for (const banner of main.querySelectorAll(".health:not(.answer)")) {
