@@ -136,24 +136,25 @@ impl Obstacle {
             Self::RuntimeBypasses => (
                 &*format!("a runtime on {node} does not pull from {registry} through its mirror"),
                 &*format!(
-                    "run darner setup --registry {registry} there, or darner doctor, which says why"
+                    "repeat darner setup there, adding --registry {registry}, or run darner doctor, which says why"
                 ),
             ),
             Self::RuntimeHasOwnLogin => (
                 &*format!(
                     "a runtime on {node} resolves tags at {registry} itself, with its own login"
                 ),
-                "deploy it by digest; for containerd, use imagePullSecrets instead of a login in its config",
+                "deploy it by digest; for containerd, use imagePullSecrets instead of a login in its config; \
+                 for Docker and Podman, see darner setup --same-for-all",
             ),
             Self::RuntimeNeedsDirectory => (
                 &*format!(
                     "containerd on {node} has no hosts.toml for {registry} that gives it held tags"
                 ),
-                &*format!("run darner setup --registry {registry} there; or {assume}"),
+                &*format!("repeat darner setup there, adding --registry {registry}; or {assume}"),
             ),
             Self::RuntimeNeedsFlag => (
                 &*format!("Docker, Podman or CRI-O on {node} gets no held tags"),
-                &*format!("run darner setup --held-tags there; or {assume}"),
+                &*format!("repeat darner setup there, adding --held-tags; or {assume}"),
             ),
             Self::RuntimeUnknown => (
                 &*format!(
