@@ -78,7 +78,9 @@ fn a_token_service_that_hangs_for_all_is_an_outage() {
         let (node, image) = (start_up(scene, &upstream).await?, &upstream.images.tiny);
         signed_in(&node).await?.pull(image).await?;
         upstream.rule(InjectionRule::new("/token", InjectedFault::Silent).before_auth());
-        signed_in(&node).await?.pull(image).await.map(drop)
+        // In an outage, a login keeps its digests. Its tags need `open_in_outage`.
+        let client = signed_in(&node).await?;
+        client.pull_by_digest(image).await.map(drop)
     });
 }
 
