@@ -347,9 +347,10 @@ impl UnstoredResponse {
         if let Some(senders) = blob.provenance.as_ref().and_then(|it| it.senders()) {
             store.add_senders(&blob.digest, &senders);
         }
-        // The mirror may restart before the runtime has the file.
+        // The mirror may crash before the runtime has the file, and only this record then names the file's registry.
         if blob.is_private {
             store.add_senders(&blob.digest, &Senders::only(&passed.registry));
+            store.save_records();
         }
         store.runtime_evidence().expect(blob.digest, passed);
         Some(())

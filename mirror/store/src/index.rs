@@ -164,6 +164,11 @@ impl StoreIndex {
         self.shared.submit(changes)
     }
 
+    /// Has the queued changes written at once, and does not wait for that.
+    pub(super) fn write_now(&self) {
+        self.shared.write_now();
+    }
+
     /// Writes changes and blocks until they are durable.
     pub(super) fn commit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         self.shared.commit(changes)

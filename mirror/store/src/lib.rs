@@ -289,6 +289,11 @@ impl ContentStore {
         check::check(&self.inner, digest).await;
     }
 
+    /// Starts to write the new records, which would otherwise wait for further ones.
+    pub fn save_records(&self) {
+        self.inner.index.write_now();
+    }
+
     /// Writes everything to disk that is not durable yet: last uses, records and running downloads.
     pub async fn flush(&self) {
         let inner = self.inner.clone();

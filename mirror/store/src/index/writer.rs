@@ -104,6 +104,12 @@ impl IndexShared {
         queue.failed().map_or(Ok(()), Err)
     }
 
+    pub(super) fn write_now(&self) {
+        let mut queue = self.queue();
+        queue.urgent |= !queue.waiting.is_empty();
+        self.wake.notify_one();
+    }
+
     pub(super) fn commit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
         let mut queue = self.queue();
         queue.add(changes);
