@@ -205,6 +205,10 @@ fn no_process_leaks_a_secret_however_it_is_supplied() {
         alice.pull(&images.multi).await?;
         request_files(&up, &web).await?;
         upstream.off();
+        // The first request for a held tag waits longer than a raw request may.
+        let other = TestClient::new(&up, "other.test")?;
+        let other = other.with_credentials("alice", &plain("caller-basic"));
+        tokio::try_join!(alice.head(&path), other.head(&path))?;
         send_requests(&up, &path).await?;
         alice
             .pull_by_digest(&images.multi)

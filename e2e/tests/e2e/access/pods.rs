@@ -36,8 +36,12 @@ async fn start(scene: &Scene, settings: TestSettings) -> Result<(Darner, TestCli
     Ok((node, runtime, pod))
 }
 
+/// For a private manifest, containerd would show a 404 in place of the registry's own error.
+const PRIVATE: u16 = 503;
+const NOT_FOUND: u16 = 404;
+
 /// The pod gets no part of the image, and no demand for credentials.
-async fn check_is_hidden(pod: &TestClient, image: &TestImage) -> Result<()> {
+async fn check_is_hidden(pod: &TestClient, image: &TestImage, for_manifests: u16) -> Result<()> {
     let blobs = image
         .blobs
         .iter()
@@ -49,11 +53,10 @@ async fn check_is_hidden(pod: &TestClient, image: &TestImage) -> Result<()> {
     ];
     for path in blobs.chain(others) {
         let path = format!("{}/{path}", image.repository);
-        // For a manifest, containerd would show a 404 in place of the registry's own error.
         let status = if path.contains("/manifests/") {
-            503
+            for_manifests
         } else {
-            404
+            NOT_FOUND
         };
         for answer in [pod.head(&path).await?, pod.get(&path).await?] {
             ensure!(
@@ -82,7 +85,10 @@ fn a_pod_shares_public_images_with_its_node_also_in_an_outage() {
         let referrers = format!("{}/referrers/{}", image.repository, image.digest);
         ensure!(pod.get(&referrers).await?.status == 200);
         upstream.off();
-        pod.pull(image).await?;
+        pod.pull_by_digest(image).await?;
+        // The mirror cannot see the pod's own images, so a held tag could replace a newer one.
+        let tag = format!("{}/manifests/{}", image.repository, image.tag);
+        ensure!(pod.head(&tag).await?.status == 503);
         ensure!(pod.get(&referrers).await?.status == 200);
         Ok(())
     });
@@ -110,7 +116,7 @@ fn a_pods_credentials_open_nothing_and_reach_no_registry() {
             upstream.guard(guard);
             runtime.pull(image).await?;
             let before = upstream.request_log().count();
-            check_is_hidden(&pod, image).await?;
+            check_is_hidden(&pod, image, PRIVATE).await?;
             let requests = upstream.request_log().requests().split_off(before);
             ensure!(
                 requests.iter().all(|it| it.authorization.is_none()),
@@ -134,9 +140,9 @@ fn a_pod_gets_no_open_repository() {
             &[&image.repository],
         )?;
         let (_node, runtime, pod) = start(scene, opened).await?;
-        check_is_hidden(&pod, image).await?;
+        check_is_hidden(&pod, image, PRIVATE).await?;
         runtime.pull(image).await?;
-        check_is_hidden(&pod, image).await?;
+        check_is_hidden(&pod, image, PRIVATE).await?;
         let referrers = format!("{}/referrers/{}", image.repository, image.digest);
         ensure!(runtime.get(&referrers).await?.status == 200);
         ensure!(pod.get(&referrers).await?.status == 404);
@@ -182,7 +188,7 @@ fn a_pod_gets_no_import_and_no_unnamed_registry() {
 
             TestClient::new(&node, registry)?.pull(&image).await?;
             let pod = TestClient::at(&node.url("pods")?, registry)?;
-            check_is_hidden(&pod, &image).await?;
+            check_is_hidden(&pod, &image, NOT_FOUND).await?;
             let code = pod.get("other/manifests/1").await?.error_code()?;
             ensure!((code == "NAME_UNKNOWN") == (registry != NAME), "{code}");
         }
