@@ -663,7 +663,8 @@ async fn watch_a_rate_limit(
     let resets = format!("/^in 5\\d min$/.test({})", cell(NAME, "Resets"));
     browser.until("the time of the reset", &resets).await?;
     let reachable = format!("{} === 'reachable'", cell(NAME, "State"));
-    check(browser, "the registry is reachable", &reachable).await
+    browser.until("a reachable registry", &reachable).await?;
+    Ok(())
 }
 
 /// The health line names a registry that refuses connections, and leads to the error, which stays when it is back.

@@ -284,7 +284,10 @@ fn a_job_is_cancelled_and_retried() {
         ensure!(retried.status.success(), "{retried:?}");
         let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
-        upstream.check_read_once(image)?;
+        // Cancelling drops the small layer, which has no journal, and the unfinished pieces of the others.
+        let log = upstream.request_log();
+        let again = log.blob_bytes(image) - image.bytes();
+        ensure!(again < 3 << 20, "{}", log.describe());
         pull_without_upstream(&cluster, &upstream, image).await
     });
 }
