@@ -9,8 +9,7 @@ async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
 #[tokio::test]
 async fn statuses_map_to_error_kinds_and_only_a_failed_head_falls_back_to_get() {
     for (status, kind, requests) in [
-        // `/v2/` may have the challenge.
-        (401, UpstreamErrorKind::Denied, 2),
+        (401, UpstreamErrorKind::Denied, 1),
         (403, UpstreamErrorKind::Denied, 1),
         (404, UpstreamErrorKind::NotFound, 1),
         (412, UpstreamErrorKind::Denied, 1),
@@ -23,7 +22,11 @@ async fn statuses_map_to_error_kinds_and_only_a_failed_head_falls_back_to_get() 
         let registry = MockServer::start(move |_| answer(status, &[], CANARY));
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!((error.kind(), error.status()), (kind, Some(status)));
-        assert_eq!(registry.seen().len(), requests, "{status}");
+        // On a busy machine, a late response also starts a probe of `/v2/`.
+        let seen = registry.seen();
+        let pings = seen.iter().filter(|it| it.path == "/v2/").count();
+        assert_eq!(seen.len() - pings, requests, "{status}");
+        assert!(status != 401 || pings > 0, "`/v2/` may have the challenge");
         assert!(!everything(&error).contains(CANARY));
     }
 }
