@@ -3,8 +3,8 @@
 //! A download usually goes on when its client leaves, since the next pull will need the content. Two kinds end early, and keep
 //! their pieces on disk:
 //!
-//! - One whose pre-pull was cancelled. The nodes of a job are each other's children, so children do not keep it. A seed only
-//!   lets them go first, since a child that is left would start its download again.
+//! - One whose pre-pull was cancelled. The nodes of a job download from each other, so a child node does not keep it running.
+//!   A seed waits a moment for its child nodes to stop, since one that is still downloading would start the seed's download again.
 //! - One that a seed runs only for children on which no client has waited, once those have left. A child may get its
 //!   cancellation much later than the seed.
 
