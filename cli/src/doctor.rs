@@ -177,7 +177,7 @@ impl Doctor {
             _ => {
                 findings.extend(check_host(&host, &options, settings.intercepting_proxy));
                 findings.extend(
-                    suggest_fast_unpack(&host, "add --fast-unpack to your `darner setup` command")
+                    suggest_fast_unpack(&host, "`darner setup --fast-unpack`")
                         .filter(|_| !settings.has_fast_unpack),
                 );
                 findings.extend(tls::run_checks(&host, settings, &mirror, is_up).await);

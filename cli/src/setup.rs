@@ -11,8 +11,8 @@ use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
 use darner_setup::{
-    Adoption, FoundRuntime, NodeCommand, RuntimeChoice, SetupError, SetupOptions, SetupReport,
-    SetupRun,
+    ForgottenChoice, FoundRuntime, NodeCommand, RuntimeChoice, SetupChoices, SetupError,
+    SetupOptions, SetupReport, SetupRun,
 };
 
 pub(crate) mod authorities;
@@ -24,7 +24,7 @@ mod node;
 pub(crate) mod test_pull;
 pub(crate) mod watch;
 
-use crate::run::{OutputFormat, result, say, say_lines};
+use crate::run::{OutputFormat, USAGE, result, say, say_lines};
 
 /// The exit status of `--dry-run` when something would change.
 const WOULD_CHANGE: u8 = 6;
@@ -32,7 +32,6 @@ const WOULD_CHANGE: u8 = 6;
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    group = clap::ArgGroup::new("registries").multiple(true),
     // Only the chart's pods run them.
     mut_subcommands(|command| command.hide(true)),
     after_help = "Exit status: 0 done or nothing to do, 1 failed and everything as before, or a runtime was \
@@ -44,9 +43,9 @@ pub(crate) struct SetupArgs {
     node: Option<NodeCommand>,
     #[command(flatten)]
     run: SetupRunArgs,
-    /// URL of the mirror
-    #[arg(long, value_name = "URL", default_value = crate::mirror_connection::LOCAL_MIRROR, value_parser = mirror_url)]
-    mirror: String,
+    /// URL of the mirror [default: http://127.0.0.1:7420]
+    #[arg(long, value_name = "URL", value_parser = mirror_url)]
+    mirror: Option<String>,
     /// Fail if the mirror has no CA certificate yet. Without this flag, runtimes then use plain HTTP
     #[arg(long)]
     tls: bool,
@@ -58,14 +57,14 @@ pub(crate) struct SetupArgs {
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// A registry to set up in addition to the defaults; may be repeated
-    #[arg(long, value_name = "HOST", value_parser = registry, group = "registries")]
+    #[arg(long, value_name = "HOST", value_parser = registry)]
     registry: Vec<RegistryName>,
     /// Like --registry, for one that shows every account the same image under a tag. Docker, Podman and CRI-O then let the
     /// mirror resolve its tags, although they send it no credentials
-    #[arg(long, value_name = "HOST", value_parser = registry, group = "registries")]
+    #[arg(long, value_name = "HOST", value_parser = registry)]
     same_for_all: Vec<RegistryName>,
     /// Set up only the registries given with --registry
-    #[arg(long, requires = "registries")]
+    #[arg(long)]
     only: bool,
     /// Give Docker, Podman and CRI-O held tags in an outage too. The mirror cannot see their images, so a held tag may replace a
     /// newer image
@@ -86,6 +85,10 @@ pub(crate) struct SetupArgs {
     /// Do not make the mirror's systemd service read the layers that the runtime keeps
     #[arg(long)]
     no_runtime_content: bool,
+    /// Later runs keep the flags above. This drops one: a flag's name such as fast-unpack, a registry's name, or all; may be
+    /// repeated
+    #[arg(long, value_name = "CHOICE", allow_hyphen_values = true)]
+    forget: Vec<ForgottenChoice>,
     /// The image to pull through the mirror as a test [default: hello-world of Docker Hub, if that
     /// registry is set up]
     #[arg(long, value_name = "IMAGE", conflicts_with = "no_proof")]
@@ -134,57 +137,29 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         };
     }
     let (runtimes, output) = (RuntimeChoice::runtimes(&args.run.runtime), args.run.output);
-    let fast_unpack_for_docker =
-        args.fast_unpack && args.run.runtime.contains(&RuntimeChoice::Docker);
     let session = args.run.session();
-    let found = match &args.ca {
-        None if !args.no_tls => mirror_authority::find(&session, &args.mirror).await,
-        _ => Ok(None),
+    let earlier = match session.earlier_choices() {
+        Ok(earlier) => earlier,
+        Err(error) => return print_report(output, Err(error)),
     };
-    let found = match found {
-        Ok(found) => found,
+    let choices = match args.added_to(earlier, &session) {
+        Ok(choices) => choices,
         Err(error) => {
             say_lines(format_args!("error: {error}"));
+            return ExitCode::from(USAGE);
+        }
+    };
+    let authority = match mirror_authority::choose(&session, &choices, args.ca.is_some()).await {
+        Ok(authority) => authority,
+        Err(error) => {
+            say_lines(format_args!("error: {}", with_causes(&error)));
             return ExitCode::FAILURE;
         }
     };
-    let is_ca_from_outside = found.is_some()
-        && !args.tls
-        && !session.is_of_running_host()
-        && session.authority(None).ok() != found;
-    let is_needed = args.tls || args.ca.is_some();
-    let ca = found
-        .map(Ok)
-        .or_else(|| is_needed.then(|| session.authority(args.ca.as_deref())));
-    let mut registries = args.registry;
-    registries.retain(|it| !args.same_for_all.contains(it));
-    registries.extend_from_slice(&args.same_for_all);
-    let ca = match ca.transpose() {
-        Ok(ca) => ca,
-        Err(error) => return print_report(output, Err(error)),
-    };
     let mut options = SetupOptions {
-        mirror: match ca {
-            Some(_) => mirror_authority::secured(&args.mirror),
-            None => args.mirror,
-        },
-        ca,
-        wants_plain_http: args.no_tls,
-        is_ca_from_outside,
-        registries,
-        same_for_all: args.same_for_all,
-        only: args.only,
-        held_tags: args.held_tags,
-        adopt: if args.adopt {
-            Adoption::All
-        } else {
-            Adoption::None
-        },
-        upstreams: Vec::new(),
-        discard_unpacked_layers: args.discard_unpacked_layers,
-        runtime_content: !args.no_runtime_content,
-        fast_unpack: args.fast_unpack,
-        fast_unpack_for_docker,
+        is_ca_from_outside: authority.is_from_outside,
+        unnamed_runtimes: RuntimeChoice::unnamed(&args.run.runtime),
+        ..SetupOptions::of(choices, authority.certificate)
     };
     let probe = match (args.probe, args.no_proof) {
         (_, true) => None,
@@ -192,7 +167,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         (None, false) if !session.is_of_running_host() => None,
         (None, false) => Some(test_pull::Probe::default_for(&options)),
     };
-    if args.adopt || session.has_adopted() || (session.is_of_running_host() && probe.is_some()) {
+    if options.choices.adopt || (session.is_of_running_host() && probe.is_some()) {
         options.upstreams = mirror_upstreams::ask(&options).await;
     }
     let prove =
@@ -221,6 +196,46 @@ fn mirror_url(text: &str) -> Result<String, Invalid> {
     match text.strip_prefix("https://") {
         Some(rest) => darner_setup::mirror_url(&format!("http://{rest}")),
         None => darner_setup::mirror_url(text),
+    }
+}
+
+impl SetupArgs {
+    /// The choices of this run: the `earlier` ones without those of `--forget`, and its own flags.
+    fn added_to(
+        &self,
+        mut earlier: SetupChoices,
+        session: &SetupRun,
+    ) -> Result<SetupChoices, String> {
+        // Scripts repeat their command, so a name that is already forgotten is no error. A word is more likely a mistyped flag.
+        let mut unknown = self.forget.iter().filter_map(|it| it.unknown_to(&earlier));
+        if let Some(word) = unknown.find(|it| !it.as_str().contains(['.', ':'])) {
+            return Err(format!(
+                "--forget {word} names no choice of an earlier run; `darner setup --dry-run` lists them"
+            ));
+        }
+        for choice in &self.forget {
+            earlier.forget(choice);
+        }
+        let choices = earlier.with(SetupChoices {
+            mirror: self.mirror.clone(),
+            tls: (self.tls || self.no_tls).then_some(self.tls),
+            ca: (self.ca.as_ref()).map(|it| std::path::absolute(it).unwrap_or_else(|_| it.clone())),
+            registries: self.registry.clone(),
+            same_for_all: self.same_for_all.clone(),
+            only: self.only,
+            held_tags: self.held_tags,
+            adopt: self.adopt,
+            discard_unpacked_layers: self.discard_unpacked_layers,
+            fast_unpack: self.fast_unpack,
+            fast_unpack_for_docker: self.fast_unpack
+                && self.run.runtime.contains(&RuntimeChoice::Docker),
+            no_runtime_content: self.no_runtime_content,
+            is_for_other_root: !session.is_of_running_host(),
+        });
+        if choices.only && choices.named_registries().is_empty() {
+            return Err("--only needs a registry: name one with --registry, or drop --only with --forget only".to_owned());
+        }
+        Ok(choices)
     }
 }
 

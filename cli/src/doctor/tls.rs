@@ -1,7 +1,7 @@
 //! Checks that runtimes can authenticate the mirror: the CA they trust, the mirror's certificate, and the risk of plain
 //! HTTP.
 
-use std::fs;
+use std::{fs, io};
 
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};
@@ -30,13 +30,17 @@ pub(super) async fn run_checks(
     let path = settings.data_dir.join(DIRECTORY).join(AUTHORITY);
     let authority = match fs::read_to_string(&path) {
         Ok(authority) => authority,
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let found = "not checked: only root can read the mirror's CA certificate";
+            return vec![Finding::warning("tls", "", found).fix("run this as root")];
+        }
         Err(error) => {
             let found = format!(
                 "the CA certificate in {} cannot be read: {error}",
                 path.display()
             );
             let finding = Finding::warning("tls", "", found);
-            return vec![finding.fix("start the mirror, which creates it; or run this as root")];
+            return vec![finding.fix("start the mirror, which creates it")];
         }
     };
     let mut findings = Vec::new();
@@ -45,8 +49,11 @@ pub(super) async fn run_checks(
     }
     for (path, trusted) in authorities {
         if !trusted.contains(authority.trim()) {
-            let found = "is not the CA that the mirror has now: runtimes refuse it, and go to \
-                         the registry themselves";
+            let found = if trusted.is_empty() {
+                "is missing or empty: containerd and Docker fail every pull whose hosts.toml names it"
+            } else {
+                "is not the CA that the mirror has now: runtimes refuse it, and go to the registry themselves"
+            };
             let path = path.display().to_string();
             findings.push(Finding::failure("tls", path, found).fix(format!("{SETUP} again")));
         }

@@ -1,24 +1,65 @@
 //! Finds the CA by which runtimes verify the mirror. Without TLS, a program that takes a stopped mirror's port gets their credentials.
 
-use darner_setup::SetupRun;
+use darner_setup::{SetupChoices, SetupError, SetupRun};
 
 use crate::mirror_connection::LOCAL_MIRROR;
 use crate::pull::MirrorConnection;
 
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "nothing was changed: the program at {LOCAL_MIRROR} has another CA than /var/lib/darner/registry-tls/authority.pem. If it is your \
-     mirror, with another data_dir, remove that file or pass --ca DATA_DIR/registry-tls/authority.pem"
-)]
-pub(super) struct OtherAuthority;
+pub(super) enum AuthorityError {
+    #[error(
+        "nothing was changed: the program at {LOCAL_MIRROR} has another CA than /var/lib/darner/registry-tls/authority.pem. If it is your \
+         mirror, with another data_dir, remove that file or pass --ca DATA_DIR/registry-tls/authority.pem"
+    )]
+    OtherAuthority,
+    #[error(transparent)]
+    Unreadable(#[from] SetupError),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ChosenAuthority {
+    /// In PEM form; `None` for plain HTTP.
+    pub(super) certificate: Option<String>,
+    /// The files are for another root, and the certificate comes from a mirror outside it.
+    pub(super) is_from_outside: bool,
+}
+
+/// `is_named_now` says whether this run has `--ca`, and not only an earlier one.
+pub(super) async fn choose(
+    session: &SetupRun,
+    choices: &SetupChoices,
+    is_named_now: bool,
+) -> Result<ChosenAuthority, AuthorityError> {
+    if choices.tls == Some(false) {
+        return Ok(ChosenAuthority::default());
+    }
+    let mirror = choices.mirror_url();
+    let certain = |certificate| ChosenAuthority {
+        certificate: Some(certificate),
+        is_from_outside: false,
+    };
+    if let Some(path) = &choices.ca {
+        // An earlier run may have named a temporary file.
+        let copy = || session.earlier_authority(mirror).filter(|_| !is_named_now);
+        let read = session.authority(Some(path));
+        return Ok(certain(read.or_else(|error| copy().ok_or(error))?));
+    }
+    let found = find(session, mirror).await?;
+    if choices.tls == Some(true) {
+        return Ok(certain(found.map_or_else(|| session.authority(None), Ok)?));
+    }
+    Ok(ChosenAuthority {
+        is_from_outside: found.is_some()
+            && !session.is_of_running_host()
+            && session.authority(None).ok() != found,
+        certificate: found,
+    })
+}
 
 /// `None` if the mirror has never run here, or has no TLS. `mirror` is its plain URL.
 ///
 /// The file of the host's own mirror comes first, since another program may be on the port right now.
-pub(super) async fn find(
-    session: &SetupRun,
-    mirror: &str,
-) -> Result<Option<String>, OtherAuthority> {
+async fn find(session: &SetupRun, mirror: &str) -> Result<Option<String>, AuthorityError> {
     let stored = session
         .authority(None)
         .ok()
@@ -28,7 +69,7 @@ pub(super) async fn find(
         (Some(stored), Some(Some(_)))
             if session.is_of_running_host() && !verifies(mirror, &stored).await =>
         {
-            Err(OtherAuthority)
+            Err(AuthorityError::OtherAuthority)
         }
         (Some(stored), _) => Ok(Some(stored)),
         (None, None) => Ok(session.earlier_authority(mirror)),
@@ -54,6 +95,6 @@ async fn verifies(mirror: &str, authority: &str) -> bool {
     }
 }
 
-pub(super) fn secured(mirror: &str) -> String {
+fn secured(mirror: &str) -> String {
     mirror.replacen("http://", "https://", 1)
 }

@@ -39,7 +39,7 @@ fn a_closed_output_pipe_is_not_a_failure() {
     let host = host();
     let root = host.path();
     let root_flag = ["--root", root.to_str().unwrap()];
-    let set_up = [&["setup", "docker"][..], &root_flag].concat();
+    let set_up = [&["setup", "docker", "--no-tls"][..], &root_flag].concat();
     let dry_run = [&set_up[..], &["--dry-run"]].concat();
     let tear_down = [&["teardown"][..], &root_flag].concat();
     let text = || fs::read_to_string(root.join(DAEMON)).unwrap();

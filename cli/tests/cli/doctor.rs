@@ -114,7 +114,7 @@ fn a_runtime_is_reported_as_not_set_up_then_set_up_then_changed() {
         finding["level"].as_str().unwrap().to_owned()
     };
     assert_eq!(level("does not pull through the mirror"), "warning");
-    host.darner(&["setup", "--mirror", "http://127.0.0.1:2"])
+    host.darner(&["setup", "--no-tls", "--mirror", "http://127.0.0.1:2"])
         .assert()
         .success();
     assert_eq!(level("names the mirror http://127.0.0.1:2"), "warning");
@@ -185,7 +185,14 @@ const MISCONFIGURATIONS: &[Misconfiguration] = &[
         ],
         ["fall-back", "Podman", "ok", "go on to the registry"],
     ),
-    // As documented in docs/how-to/runtimes.md.
+    (
+        &[(
+            "etc/docker/daemon.json",
+            "{\"registry-mirrors\": [\"https://127.0.0.1:1/first\"]}",
+        )],
+        ["tls", "daemon.json", "warning", "verifies nothing"],
+    ),
+    // As the chart's README has it for OpenShift.
     (
         &[
             ("etc/containers/registries.conf", ""),
@@ -236,7 +243,7 @@ const MISCONFIGURATIONS: &[Misconfiguration] = &[
         &[
             (
                 "etc/docker/daemon.json",
-                "{\"registry-mirrors\": [\"http://127.0.0.1:1\"]}",
+                "{\"registry-mirrors\": [\"https://0.0.0.0:1/first\"]}",
             ),
             (
                 "etc/docker/certs.d/docker.io/hosts.toml",

@@ -78,8 +78,10 @@ const ENTER_RELEASE: &str = r#"
 /// Gives the entered system its own files and sockets.
 const OWN_FILES: &str = r#"
     mount -t tmpfs tmpfs run
-    mkdir -p etc/docker
-    mount -t tmpfs tmpfs etc/docker
+    for directory in etc/docker etc/nerdctl; do
+        mkdir -p $directory
+        mount -t tmpfs tmpfs $directory
+    done
     if [ -n "$files" ]; then
         for directory in etc/containerd etc/containers etc/docker var/lib; do
             [ -d "$files/$directory" ] || continue

@@ -43,9 +43,11 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "
 impl RegistryFront {
     /// Whether the client is on this machine, so that its password and the mirror's realm stay there.
     pub(crate) fn issues_tokens_to(&self, parts: &Parts) -> bool {
+        // Docker's classic image store comes to 0.0.0.0, which Linux connects to loopback.
         let is_loopback = |host: Authority| {
             let address = host.host().trim_matches(['[', ']']).parse();
-            host.host() == "localhost" || address.is_ok_and(|it: IpAddr| it.is_loopback())
+            ["localhost", "0.0.0.0"].contains(&host.host())
+                || address.is_ok_and(|it: IpAddr| it.is_loopback())
         };
         let host = parts.headers.get(header::HOST);
         self.is_loopback_listener

@@ -5,6 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::ca_file;
 use crate::host::{FileState, HostError, HostRoot};
 use crate::journal::{JournalDirectory, JournalError, RecordedChange, SetupJournal, digest};
 use crate::plan::FilePlan;
@@ -88,7 +89,11 @@ impl HostEditor {
             .collect();
         self.perform(&self.records.save(&journal))?;
         self.journal = journal;
-        for planned in &plan.changes {
+        let first_removal = plan.changes.iter().position(ca_file::is_removed_by);
+        for (number, planned) in plan.changes.iter().enumerate() {
+            if first_removal == Some(number) && self.host.is_running() {
+                std::thread::sleep(ca_file::REMOVAL_DELAY);
+            }
             let change = planned.change();
             let steps = self.steps(&change, planned.after.clone(), &change.makes, &change.drops)?;
             self.perform(&steps)?;
@@ -106,6 +111,9 @@ impl HostEditor {
             journal.files.remove(path);
         }
         journal.files.extend(plan.files.clone());
+        if let Some(choices) = &plan.choices {
+            journal.set_choices(choices.clone());
+        }
         self.finish_run(journal)
     }
 
@@ -132,14 +140,15 @@ impl HostEditor {
         foreign.map_or(Ok(()), Err)
     }
 
-    /// Writes files again that darner created and something else removed. Returns their paths.
+    /// Writes files again that darner created and something else removed, and damaged copies of the CA. Returns their paths.
     pub(crate) fn restore(&self) -> Result<Vec<PathBuf>, ApplyError> {
         let mut restored = Vec::new();
         for (path, entry) in &self.journal.files {
             let Some(file) = self.records.written(entry) else {
                 continue;
             };
-            if self.host.read(path)?.is_some() {
+            let now = self.host.read(path)?;
+            if now.is_some_and(|it| !ca_file::is_damaged(path, &it.bytes)) {
                 continue;
             }
             let mut steps = Vec::new();

@@ -6,26 +6,33 @@ use std::path::{Path, PathBuf};
 use darner_service::kubernetes::NodeStatus;
 
 use crate::apply::{ApplyError, HostEditor};
+use crate::ca_file::{self, CA_FILE};
 use crate::error::SetupError;
 use crate::file_kind::FileKind;
 use crate::host::{HostRoot, ProgramVersion};
+use crate::host_list::HOSTS_FILE;
 use crate::journal::{JournalDirectory, SetupJournal};
+use crate::mirror_entries::{is_named_in, outside_loopback};
 use crate::node_bypass::NodeBypass;
 use crate::node_copy;
-use crate::plan::{CA_FILE, HostView};
+use crate::plan::HostView;
 use crate::platform::{Platform, step_for_others};
 use crate::runtimes::{containerd, containers, docker};
 use crate::session::JOURNAL;
 
 /// The files in which `darner setup` may have named the mirror, for a process that cannot read the
 /// journal.
-const FILES: [&str; 5] = [
+const FILES: [&str; 7] = [
     "/etc/containerd/certs.d/_default/hosts.toml",
+    "/etc/docker/certs.d/docker.io/hosts.toml",
     docker::FILE,
+    containers::FILE,
     "/etc/containers/registries.conf.d/50-darner.conf",
     "/etc/rancher/k3s/registries.yaml",
     "/etc/rancher/rke2/registries.yaml",
 ];
+
+const BYPASSED: &str = "images are not pulled through the mirror";
 
 /// What the node's `/etc/containerd` says against its use of the mirror at `mirror` (`host:port`). An unknown runtime is
 /// assumed to be containerd.
@@ -90,12 +97,14 @@ pub fn why_host_bypasses(
         named.clear();
         return None;
     }
-    let names = |path: &Path| host.text(path).is_some_and(|text| text.contains(mirror));
+    let names = |path: &Path| host.text(path).is_some_and(|it| is_named_in(&it, mirror));
     match JournalDirectory::open_read_only(host, Path::new(JOURNAL)).load() {
         Ok(journal) if !journal.pending.is_empty() => return None,
         Ok(journal) => {
             let files = journal.files.iter().filter(|(path, entry)| {
-                let has_name = entry.kind != FileKind::ContainerdConfig && !path.ends_with(CA_FILE);
+                let has_name = entry.kind != FileKind::ContainerdConfig
+                    && !path.ends_with(CA_FILE)
+                    && !path.starts_with(containerd::nerdctl::ROOT);
                 has_name && entry.mirror.ends_with(mirror)
             });
             *named = files.map(|(path, _)| path.clone()).collect();
@@ -108,17 +117,21 @@ pub fn why_host_bypasses(
         ),
     }
     let fault = |path: &PathBuf| {
-        let Some(text) = host.text(path).filter(|it| it.contains(mirror)) else {
-            return Some(format!("{} no longer names it", path.display()));
+        let Some(text) = host.text(path).filter(|it| is_named_in(it, mirror)) else {
+            return Some(format!("{BYPASSED}: {} no longer names it", path.display()));
         };
         let copy = authority_of(path, &text, mirror)?;
-        let is_current = host
-            .text(&copy)
-            .zip(authority)
-            .is_some_and(|(copy, own)| copy.contains(own.trim()));
+        let trusted = host.text(&copy).unwrap_or_default();
+        if path.ends_with(HOSTS_FILE) && ca_file::is_damaged(&copy, trusted.as_bytes()) {
+            return Some(format!(
+                "pulls fail: {} is missing or empty",
+                copy.display()
+            ));
+        }
+        let is_current = authority.is_some_and(|own| trusted.contains(own.trim()));
         (!is_current).then(|| {
             format!(
-                "{} is missing, or is not the mirror's CA certificate",
+                "{BYPASSED}: {} is missing, or is not the mirror's CA certificate",
                 copy.display()
             )
         })
@@ -127,13 +140,19 @@ pub fn why_host_bypasses(
     on_restore(restore(host).map_err(SetupError::from));
     let fault = named.iter().find_map(fault)?;
     Some(format!(
-        "images are not pulled through the mirror: {fault}. Run `darner setup` again, or `darner teardown`"
+        "{fault}. Run `darner setup` again, or `darner teardown`"
     ))
 }
 
 /// The copy of the mirror's CA certificate that a runtime uses with the file at `path`.
 fn authority_of(path: &Path, text: &str, mirror: &str) -> Option<PathBuf> {
-    if path.starts_with(containers::DIRECTORY) {
+    if path == Path::new(docker::FILE) {
+        let address = outside_loopback(mirror);
+        let is_verified = text.contains(&format!("https://{address}"));
+        let directory = Path::new(containerd::DOCKER_CERTS_DIR).join(address);
+        return is_verified.then(|| directory.join(CA_FILE));
+    }
+    if path.starts_with(containers::SETTINGS_ROOT) {
         let mut tables = text.split("[[").filter(|it| it.contains(mirror));
         let is_verified = tables.any(|it| !it.contains("insecure = true"));
         return is_verified.then(|| {
@@ -142,8 +161,7 @@ fn authority_of(path: &Path, text: &str, mirror: &str) -> Option<PathBuf> {
                 .join(CA_FILE)
         });
     }
-    let mut words = text.split(|it: char| it == '"' || it.is_whitespace());
-    Some(path.parent()?.join(words.find(|it| it.ends_with(CA_FILE))?))
+    ca_file::named_in(path, text).into_iter().next()
 }
 
 fn restore(host: &HostRoot) -> Result<Vec<PathBuf>, ApplyError> {

@@ -18,7 +18,7 @@ use darner_service::kubernetes::NodeStatus;
 
 mod fallback;
 mod hidden_files;
-mod proxies;
+pub(crate) mod proxies;
 mod runtimes;
 mod snapshotters;
 mod tls;
@@ -26,6 +26,7 @@ mod unpacking;
 
 use crate::host::HostRoot;
 use crate::options::SetupOptions;
+use crate::runtimes::containerd;
 pub use darner_api::finding::{Finding, Level};
 pub use tls::RuntimeTls;
 pub use unpacking::{check_parallel_unpacking, suggest_fast_unpack};
@@ -38,7 +39,9 @@ pub fn check_host(
 ) -> Vec<Finding> {
     let mut findings = runtimes::run_checks(host, options);
     findings.extend(snapshotters::run_checks(host, &options.mirror, proxy));
-    findings.extend(unpacking::run_checks(host));
+    if !containerd::is_only_dockers(host) {
+        findings.extend(unpacking::run_checks(host));
+    }
     findings
 }
 

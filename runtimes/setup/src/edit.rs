@@ -5,6 +5,8 @@
 pub(crate) mod hosts;
 pub(crate) mod json;
 pub(crate) mod line_endings;
+pub(crate) mod nerdctl;
+pub(crate) mod registries_conf;
 #[cfg(test)]
 mod tests;
 pub(crate) mod toml;
@@ -77,6 +79,14 @@ fn insert_line(text: &str, line: usize, block: &str) -> String {
         "\n"
     };
     format!("{before}{gap}{block}{after}")
+}
+
+/// The lines inside the marked blocks.
+fn marked_lines(text: &str) -> String {
+    let blocks = text.split(BEGIN).skip(1);
+    blocks
+        .filter_map(|it| Some(it.split_once(END)?.0))
+        .collect()
 }
 
 /// Removes the marked blocks, and restores the lines that they replaced.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::edit::{EditError, hosts, json, line_endings, toml, yaml};
+use crate::edit::{EditError, hosts, json, line_endings, nerdctl, registries_conf, toml, yaml};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -13,6 +13,8 @@ pub(crate) enum FileKind {
     Hosts,
     DaemonJson,
     ContainerdConfig,
+    NerdctlConfig,
+    RegistriesConf,
     RegistriesYaml,
 }
 
@@ -25,6 +27,8 @@ impl FileKind {
             Self::Hosts => hosts::strip(&plain).map(Some),
             Self::DaemonJson => json::strip(&plain, mirror),
             Self::ContainerdConfig => toml::unset(&plain).map(Some),
+            Self::NerdctlConfig => nerdctl::strip(&plain),
+            Self::RegistriesConf => registries_conf::strip(&plain),
             Self::RegistriesYaml => yaml::strip(&plain),
         }?;
         Ok(left.map(|left| line_endings::saved_as(text, &left)))

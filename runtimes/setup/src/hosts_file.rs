@@ -9,13 +9,13 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Args;
 use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
 use crate::authority;
+use crate::ca_file::{self, CA_FILE};
 use crate::certs_dir::CertsDirArgs;
 use crate::edit::hosts::{self, HostFields};
 use crate::edit::line_endings;
@@ -28,7 +28,7 @@ use crate::node::{mirror_url, write};
 use crate::node_copy;
 use crate::node_files::SidecarMounts;
 use crate::options::{Adoption, MirrorUpstream, SetupOptions};
-use crate::plan::{CA_FILE, Edit, HostView, OURS, TargetFile};
+use crate::plan::{Edit, HostView, OURS, TargetFile};
 use crate::runtimes::containerd;
 use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::host_directories::HostsRoot;
@@ -42,9 +42,6 @@ mod tests;
 const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
 /// A new directory has this name, which no registry can have, until its file is complete.
 const NEW_DIRECTORY: &str = "_directory";
-/// containerd reads a `hosts.toml` and then the CA that it names, and fails the pull if that is missing. So the CA is
-/// removed this long after the last such file.
-const CA_REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Write containerd's hosts.toml for every registry into a directory, and nothing else
 ///
@@ -136,8 +133,12 @@ impl HostsFile {
                 }),
             });
         }
-        let options = self.options()?;
-        // A hosts.toml whose `ca` is missing fails every pull.
+        let options = self.options();
+        // The mirror has no CA to give, so only the removal of these files lets pulls work again.
+        if options.is_err() && lacks_needed_authority(&own, &later) {
+            self.revert()?;
+        }
+        let options = options?;
         if let Some(TargetFile { path, edit }) = options.ca_in(&own.path) {
             self.update(&own.host, &path, Some(&edit))?;
         }
@@ -158,7 +159,7 @@ impl HostsFile {
             // A CA beside one of these files counts only once that file names it.
             self.list_authorities(&self.directory.readable_root(), &later)?;
         }
-        remove_unused_authority(&own);
+        remove_unused_authority(&own, &later);
         let has_mirror = |path: &Path| {
             own.host
                 .text(path)
@@ -259,7 +260,7 @@ impl HostsFile {
         self.clear(&own, &[], |text| {
             text.starts_with(HEADING) || !text.starts_with(OURS)
         })?;
-        remove_unused_authority(&own);
+        remove_unused_authority(&own, &self.directory.later_roots());
         Ok(format!("{}: no longer names the mirror", path.display()))
     }
 
@@ -394,6 +395,7 @@ impl HostsFile {
             .as_ref()
             .filter(|file| !file.bytes.starts_with(OURS.as_bytes()));
         let wanted = match (theirs, edit) {
+            (_, Some(Edit::Authority(text))) => Some(FileState::new(text)),
             (Some(file), _) => Some(self.edited(file, edit).unwrap_or_else(|| file.clone())),
             (None, Some(Edit::Own(text))) => Some(FileState::new(text)),
             (None, _) => None,
@@ -446,18 +448,18 @@ fn remove(path: &Path) -> io::Result<()> {
     FileStep::RemoveDirectory(path.parent().unwrap_or(path).to_owned()).perform()
 }
 
-/// A file that cannot be removed does no harm.
-fn remove_unused_authority(own: &HostsRoot) {
+fn lacks_needed_authority(own: &HostsRoot, later: &[HostsRoot]) -> bool {
     let path = own.path.join(CA_FILE);
-    let is_unused = || {
-        let mut texts = own
-            .directories()
-            .into_iter()
-            .filter_map(|it| own.host.text(it.file()));
-        path.exists() && !texts.any(|it| it.contains(CA_FILE))
-    };
+    let bytes = fs::read(&path).unwrap_or_default();
+    ca_file::is_damaged(&path, &bytes) && ca_file::is_needed_in(own, later)
+}
+
+/// A file that cannot be removed does no harm.
+fn remove_unused_authority(own: &HostsRoot, later: &[HostsRoot]) {
+    let path = own.path.join(CA_FILE);
+    let is_unused = || path.exists() && !ca_file::is_needed_in(own, later);
     if is_unused() {
-        std::thread::sleep(CA_REMOVAL_DELAY);
+        std::thread::sleep(ca_file::REMOVAL_DELAY);
         if is_unused() {
             let _ = fs::remove_file(&path);
         }

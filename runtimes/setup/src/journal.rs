@@ -15,12 +15,13 @@ use darner_proto::digest::Digest;
 use darner_service::file_lock::FileLock;
 use serde::{Deserialize, Serialize};
 
+use crate::choices::SetupChoices;
 use crate::file_kind::FileKind;
 use crate::host::{FileState, HostRoot};
 use crate::step::FileStep;
 
-/// The version of the journal's format. Journals of another version are not touched.
-const FORMAT: u32 = 1;
+/// The version of the journal's format. Format 1 has no choices. Journals of a later version are not touched.
+const FORMAT: u32 = 2;
 const FILE: &str = "journal.json";
 const BACKUPS: &str = "backups";
 /// Backups whose journal was lost.
@@ -31,6 +32,9 @@ const LOCK: &str = "lock";
 #[serde(deny_unknown_fields)]
 pub(crate) struct SetupJournal {
     format: u32,
+    /// The flags of the runs so far; `None` before the first that has saved them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) choices: Option<SetupChoices>,
     /// The changed files by their path on the host.
     pub(crate) files: BTreeMap<PathBuf, JournalEntry>,
     /// The changes of an unfinished run, in order.
@@ -95,7 +99,7 @@ pub enum JournalError {
         source: serde_json::Error,
     },
     #[error(
-        "{path} has format {format}, and this version of darner reads only {FORMAT}; use the version that wrote it"
+        "{path} has format {format}, and this version of darner reads up to {FORMAT}; use the version that wrote it"
     )]
     Format { path: PathBuf, format: u32 },
     #[error("another `darner setup` or `darner teardown` is running; wait until it has ended")]
@@ -108,9 +112,22 @@ impl Default for SetupJournal {
     fn default() -> Self {
         Self {
             format: FORMAT,
+            choices: None,
             files: BTreeMap::new(),
             pending: Vec::new(),
         }
+    }
+}
+
+impl SetupJournal {
+    pub(crate) fn set_choices(&mut self, choices: SetupChoices) {
+        (self.format, self.choices) = (FORMAT, Some(choices));
+    }
+}
+
+impl JournalError {
+    pub(crate) fn needs_root(&self) -> bool {
+        matches!(self, Self::File { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
     }
 }
 
@@ -183,7 +200,7 @@ impl JournalDirectory {
         let value: serde_json::Value =
             serde_json::from_slice(&text).map_err(|source| damaged(path.clone(), source))?;
         let format = value["format"].as_u64().unwrap_or_default();
-        if format != u64::from(FORMAT) {
+        if !(1..=u64::from(FORMAT)).contains(&format) {
             let format = u32::try_from(format).unwrap_or(u32::MAX);
             return Err(JournalError::Format { path, format });
         }

@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! session   one run on a host: recover, plan, apply, probe, then commit or roll back
+//!  |--> choices    the flags of earlier runs, to which this one adds its own
 //!  |--> runtimes   finds runtimes and decides which files each needs
 //!  |     |--> host_list        the hosts in a hosts.toml, for containerd, Docker and k3s
 //!  |     '--> mirror_entries   the addresses under which they list the mirror
@@ -24,6 +25,7 @@
 //!  |--> node_files   the init container: decides what the sidecar gets of the node
 //!  '--> hosts_file   the sidecar: maintains hosts.toml, and the mirror's copy of the settings (node_copy)
 //!        '--> failing_registries   those that have a directory only during an outage
+//! ca_file   the runtimes' copies of the mirror's CA certificate, for both
 //! checks    what `darner doctor` finds in the same files
 //! bypass    what a running mirror finds in them
 //! runtime_covers  what they let the runtimes get in an outage
@@ -37,8 +39,10 @@ mod apply;
 mod authority;
 mod bolt;
 mod bypass;
+mod ca_file;
 mod certs_dir;
 mod checks;
+mod choices;
 mod discard;
 mod edit;
 mod error;
@@ -71,13 +75,13 @@ mod step;
 #[cfg(test)]
 mod tests;
 mod trust_store;
-mod turned_off;
 
 pub use bypass::{why_host_bypasses, why_node_bypasses};
 pub use checks::{
     Finding, Level, RuntimeTls, check_host, check_node, check_parallel_unpacking,
     suggest_fast_unpack,
 };
+pub use choices::{ForgottenChoice, SetupChoices};
 pub use error::{NodeError, SetupError};
 pub use failing_registries::{FailingRegistries, MAX_FAILING_REGISTRIES};
 pub use host::HostRoot;

@@ -4,6 +4,8 @@
 //! mirror would serve a held tag. Only the second entry, the mirror's plain address, serves that tag, and it is listed only after
 //! the registry's own hosts.
 
+use crate::host_list::host_of;
+
 /// The path of the first entry.
 pub(crate) const FIRST: &str = "/first";
 /// The path of a first entry that existing files may have. Neither it nor the entry after it serves a held tag.
@@ -20,8 +22,25 @@ pub(crate) const DIGESTS_ELEMENT: &str = "darner__digests";
 
 /// Whether `url` is an entry of the mirror, with or without TLS.
 pub(crate) fn is_entry_of(url: &str, mirror: &str) -> bool {
-    plain_address(url).replacen("https://", "http://", 1)
-        == mirror.replacen("https://", "http://", 1)
+    let without_tls = |url: &str| url.replacen("https://", "http://", 1);
+    let (url, mirror) = (without_tls(plain_address(url)), without_tls(mirror));
+    url == mirror || url == outside_loopback(&mirror)
+}
+
+/// The same URL or `host:port` with `0.0.0.0` in place of the loopback address, as Docker's classic image store needs it.
+pub(crate) fn outside_loopback(mirror: &str) -> String {
+    let address = host_of(mirror);
+    match address.split_once(':') {
+        Some(("127.0.0.1" | "localhost", port)) => {
+            mirror.replacen(address, &format!("0.0.0.0:{port}"), 1)
+        }
+        _ => mirror.to_owned(),
+    }
+}
+
+/// Whether the text of a file names the mirror at `address` (`host:port`).
+pub(crate) fn is_named_in(text: &str, address: &str) -> bool {
+    text.contains(address) || text.contains(&outside_loopback(address))
 }
 
 /// The mirror's plain address, if `url` is another of its entries. Otherwise `url` itself.

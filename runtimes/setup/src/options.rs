@@ -5,9 +5,12 @@ use std::path::Path;
 use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
+use crate::ca_file::{self, CA_FILE};
+use crate::choices::SetupChoices;
 use crate::edit::hosts::HostFields;
 use crate::mirror_entries::DIGESTS;
-use crate::plan::{CA_FILE, Edit, OURS, TargetFile};
+use crate::plan::TargetFile;
+use crate::runtimes::RuntimeFamily;
 
 #[derive(Debug, Clone, Default)]
 pub struct SetupOptions {
@@ -38,6 +41,10 @@ pub struct SetupOptions {
     pub fast_unpack_for_docker: bool,
     /// Where the mirror reads its registries; empty if it has not said so.
     pub upstreams: Vec<MirrorUpstream>,
+    /// The runtimes that the user has not named. Those that the host does not use are passed over in silence.
+    pub unnamed_runtimes: Vec<RuntimeFamily>,
+    /// What the journal is to keep for the next run.
+    pub choices: SetupChoices,
 }
 
 /// To which hosts.toml files of other programs the mirror may be added.
@@ -64,6 +71,31 @@ impl SetupOptions {
     pub fn new(mirror: &str) -> Self {
         Self {
             mirror: mirror.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// The options for these choices, with TLS if the mirror has the CA certificate `ca`.
+    pub fn of(choices: SetupChoices, ca: Option<String>) -> Self {
+        let scheme = if ca.is_some() { "https://" } else { "http://" };
+        Self {
+            mirror: choices.mirror_url().replacen("http://", scheme, 1),
+            ca,
+            wants_plain_http: choices.tls == Some(false),
+            registries: choices.named_registries(),
+            same_for_all: choices.same_for_all.clone(),
+            only: choices.only,
+            adopt: if choices.adopt {
+                Adoption::All
+            } else {
+                Adoption::None
+            },
+            held_tags: choices.held_tags,
+            discard_unpacked_layers: choices.discard_unpacked_layers,
+            runtime_content: !choices.no_runtime_content,
+            fast_unpack: choices.fast_unpack,
+            fast_unpack_for_docker: choices.fast_unpack_for_docker,
+            choices,
             ..Self::default()
         }
     }
@@ -137,16 +169,8 @@ impl SetupOptions {
         plain.or(url.strip_prefix("https://")).unwrap_or(url)
     }
 
-    /// The file in `directory` with the mirror's certificate authority, if it uses TLS. Readers of
-    /// PEM skip the text before the certificate.
+    /// The file in `directory` with the mirror's CA certificate, if it uses TLS.
     pub(crate) fn ca_in(&self, directory: &Path) -> Option<TargetFile> {
-        let text = format!(
-            "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{}",
-            self.ca.as_ref()?
-        );
-        Some(TargetFile {
-            path: directory.join(CA_FILE),
-            edit: Edit::Own(text),
-        })
+        Some(ca_file::target(directory, self.ca.as_ref()?))
     }
 }

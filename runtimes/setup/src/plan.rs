@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::ca_file;
+use crate::choices::{SetupChoices, from_files};
 use crate::edit::{EditError, hosts, json, line_endings, yaml};
 use crate::file_kind::FileKind;
 use crate::host::{FileState, HostError, HostRoot};
@@ -14,14 +16,14 @@ use crate::journal::{
 /// The beginning of the first line of every file that darner creates; the rest differs between
 /// versions.
 pub(crate) const OURS: &str = "# Written by `darner setup";
-/// The name of the file with the mirror's certificate authority, in a directory of the runtime.
-pub(crate) const CA_FILE: &str = "darner-ca.crt";
 
 /// The files that a runtime needs.
 #[derive(Debug, Default)]
 pub(crate) struct RuntimePlan {
     pub(crate) files: Vec<TargetFile>,
     pub(crate) notes: Vec<String>,
+    /// What does not work as the user expects, and what to do.
+    pub(crate) warnings: Vec<String>,
     /// Registries for which settings of other programs or people bypass the mirror.
     pub(crate) not_mirrored: Vec<String>,
     /// Registries for which the existing settings name the mirror already.
@@ -33,13 +35,19 @@ pub(crate) struct RuntimePlan {
 pub(crate) enum Edit {
     /// Create the file with this text.
     Own(String),
+    /// Make this text the contents of a copy of the mirror's CA certificate.
+    Authority(String),
     /// Add these tables around the other hosts.
     Hosts(hosts::AddedTables),
-    /// Add these entries of the mirror to `registry-mirrors`.
-    DaemonJson(json::DockerEntries),
+    /// Add these entries of the mirror at this URL to `registry-mirrors`.
+    DaemonJson(json::DockerEntries, String),
     /// Replace containerd's configuration by this text, which has the key for the directory of host
     /// files.
     ContainerdConfig(String),
+    /// The same for nerdctl.
+    NerdctlConfig(String),
+    /// Replace `registries.conf` by this text, which has the mirror's tables.
+    RegistriesConf(String),
     /// Add the mirror for these registries. With TLS, the path is that of the mirror's certificate
     /// authority.
     RegistriesYaml(yaml::RegistryEndpoints, Option<PathBuf>),
@@ -70,6 +78,8 @@ pub(crate) struct FilePlan {
     pub(crate) forget: Vec<PathBuf>,
     /// Contents to add to the backups.
     pub(crate) keep: Vec<Vec<u8>>,
+    /// The journal's new choices; `None` if they stay.
+    pub(crate) choices: Option<SetupChoices>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,9 +106,11 @@ pub enum PlanError {
 impl Edit {
     fn kind(&self) -> FileKind {
         match self {
-            Self::Own(_) => FileKind::Own,
+            Self::Own(_) | Self::Authority(_) => FileKind::Own,
             Self::Hosts(_) => FileKind::Hosts,
-            Self::DaemonJson(_) => FileKind::DaemonJson,
+            Self::DaemonJson(..) => FileKind::DaemonJson,
+            Self::NerdctlConfig(_) => FileKind::NerdctlConfig,
+            Self::RegistriesConf(_) => FileKind::RegistriesConf,
             Self::ContainerdConfig(_) => FileKind::ContainerdConfig,
             Self::RegistriesYaml(..) => FileKind::RegistriesYaml,
         }
@@ -113,8 +125,16 @@ impl Edit {
                 without_comments(text)
             ))),
             (Self::Hosts(added), base) => hosts::adopt(base.unwrap_or_default(), mirror, added),
-            (Self::DaemonJson(entries), base) => json::add(base, mirror, *entries),
-            (Self::ContainerdConfig(text), _) => Ok(text.clone()),
+            // An operator's own entry stays, at whichever address it names the mirror.
+            (Self::DaemonJson(..), Some(base)) if json::names(base, mirror) => Ok(base.to_owned()),
+            (Self::DaemonJson(entries, url), base) => json::add(base, url, *entries),
+            (
+                Self::Authority(text)
+                | Self::ContainerdConfig(text)
+                | Self::NerdctlConfig(text)
+                | Self::RegistriesConf(text),
+                _,
+            ) => Ok(text.clone()),
             (Self::RegistriesYaml(registries, ca), base) => {
                 let base = base.unwrap_or_default();
                 yaml::add(base, registries, mirror, ca.as_deref())
@@ -129,6 +149,12 @@ fn without_comments(text: &str) -> String {
 }
 
 impl HostView<'_> {
+    /// The flags of earlier runs.
+    pub(crate) fn choices(&self) -> SetupChoices {
+        let stored = self.journal.choices.clone();
+        stored.unwrap_or_else(|| from_files::derive(*self))
+    }
+
     /// The file without darner's changes.
     pub(crate) fn base(&self, path: &Path) -> Result<Option<FileState>, PlanError> {
         let Some(now) = self.host.read(path)? else {
@@ -137,6 +163,7 @@ impl HostView<'_> {
         match self.journal.files.get(path) {
             // Written by another version of darner, or in a pod without journal.
             None if now.bytes.starts_with(OURS.as_bytes()) => Ok(None),
+            None if ca_file::is_damaged(path, &now.bytes) => Ok(None),
             None => Ok(Some(now)),
             Some(entry) if digest(&now.bytes) == entry.written => {
                 let original = entry.original.as_ref();
@@ -148,6 +175,7 @@ impl HostView<'_> {
             Some(entry) if entry.kind == FileKind::Own && is_foreign_hosts_file(path, &now) => {
                 Ok(Some(now))
             }
+            Some(entry) if entry.kind == FileKind::Own => Ok(None),
             Some(entry) => {
                 let left = entry.kind.strip(text(path, &now)?, &entry.mirror);
                 let left = left.map_err(|why| edit_error(path, why))?;
@@ -178,14 +206,9 @@ impl HostView<'_> {
                 faults.push(fault);
             }
         }
+        // A runtime may read the files at any moment, so settings go before the hosts.toml files that they refer to.
         let entries = self.journal.files.iter().rev();
-        let mut entries: Vec<_> = entries
-            .filter(|(_, entry)| entry.runtime == runtime)
-            .collect();
-        // A runtime may read the files at any moment: remove settings before the hosts.toml files that
-        // they refer to, and the certificate authority last.
-        entries.sort_by_key(|(path, _)| path.ends_with(CA_FILE));
-        for (path, entry) in entries {
+        for (path, entry) in entries.filter(|(_, entry)| entry.runtime == runtime) {
             if targets.iter().any(|target| target.path == *path) {
                 continue;
             }
@@ -322,7 +345,8 @@ impl HostView<'_> {
 
 impl FilePlan {
     pub(crate) fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.files.is_empty() && self.forget.is_empty()
+        let has_no_files = self.files.is_empty() && self.forget.is_empty();
+        self.changes.is_empty() && has_no_files && self.choices.is_none()
     }
 
     pub(crate) fn extend(&mut self, other: Self) {

@@ -9,11 +9,12 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::apply::{ApplyError, HostEditor};
+use crate::ca_file::CA_FILE;
 use crate::fast_unpack;
 use crate::host::HostRoot;
 use crate::host_list::HOSTS_FILE;
-use crate::plan::CA_FILE;
 use crate::report::SetupReport;
+use crate::runtimes::containerd::nerdctl;
 use crate::runtimes::{containers, docker};
 use crate::service;
 
@@ -34,11 +35,11 @@ pub(crate) enum ReloadMethod {
 impl ReloadMethod {
     /// Depends only on the path, so that the changes of an interrupted run can be reverted in full.
     pub(crate) fn of(path: &Path) -> Self {
-        if path.ends_with(CA_FILE) {
+        if path.ends_with(CA_FILE) || path.starts_with(nerdctl::ROOT) {
             Self::NotNeeded
         } else if path == Path::new(docker::FILE) {
             Self::Reload(docker::DAEMON)
-        } else if path.starts_with(containers::DIRECTORY) {
+        } else if path == Path::new(containers::FILE) || path.starts_with(containers::DIRECTORY) {
             Self::Reload("crio")
         } else if path.starts_with(containers::SETTINGS_ROOT) {
             Self::NotNeeded
@@ -142,6 +143,7 @@ mod tests {
     #[test]
     fn no_file_of_containers_image_needs_a_restart() {
         for (file, expected) in [
+            ("registries.conf", ReloadMethod::Reload("crio")),
             (
                 "registries.conf.d/50-darner.conf",
                 ReloadMethod::Reload("crio"),

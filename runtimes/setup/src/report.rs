@@ -5,6 +5,7 @@ use darner_service::telemetry::with_causes;
 use imara_diff::{Algorithm, BasicLineDiffPrinter, Diff, InternedInput, UnifiedDiffConfig};
 use serde::Serialize;
 
+use crate::choices::SetupChoices;
 use crate::host::FileState;
 use crate::journal::RecordedChange;
 use crate::plan::{FilePlan, PlanError, PlannedChange};
@@ -26,7 +27,9 @@ pub struct SetupReport {
     /// The runtimes that were set up.
     pub(crate) runtimes: Vec<FoundRuntime>,
     refused: Vec<RefusedRuntime>,
-    absent: Vec<RuntimeFamily>,
+    /// With whether the user has named each.
+    absent: Vec<(RuntimeFamily, bool)>,
+    choices: SetupChoices,
     changes: Vec<FileChange>,
     /// Files that were restored because an earlier run was interrupted.
     pub(crate) recovered: Vec<PathBuf>,
@@ -57,6 +60,7 @@ struct JsonReport<'a> {
     runtimes: Vec<JsonRuntime<'a>>,
     refused: Vec<JsonRefusal<'a>>,
     absent: Vec<&'static str>,
+    choices: Vec<String>,
     changes: &'a [FileChange],
     recovered: &'a [PathBuf],
     reloaded: &'a [&'static str],
@@ -101,12 +105,17 @@ impl SetupReport {
         self.runtimes.is_empty() && self.refused.is_empty()
     }
 
+    pub(crate) fn remembers(&mut self, choices: SetupChoices) {
+        self.choices = choices;
+    }
+
     pub(crate) fn found(&mut self, found: FoundRuntime) {
+        self.warnings.extend_from_slice(&found.warnings);
         self.runtimes.push(found);
     }
 
-    pub(crate) fn absent(&mut self, runtime: RuntimeFamily) {
-        self.absent.push(runtime);
+    pub(crate) fn absent(&mut self, runtime: RuntimeFamily, is_named: bool) {
+        self.absent.push((runtime, is_named));
     }
 
     pub(crate) fn refused(&mut self, runtime: RuntimeFamily, faults: &[PlanError]) {
@@ -171,7 +180,8 @@ impl SetupReport {
             status: self.status,
             runtimes: runtimes.collect(),
             refused: refused.collect(),
-            absent: self.absent.iter().map(|runtime| runtime.name()).collect(),
+            absent: self.absent.iter().map(|(it, _)| it.name()).collect(),
+            choices: self.choices.flags(),
             changes: &self.changes,
             recovered: &self.recovered,
             reloaded: &self.reloaded,
@@ -257,7 +267,7 @@ impl fmt::Display for SetupReport {
                 writeln!(f, "  {}", reason.replace('\n', "\n  "))?;
             }
         }
-        for runtime in &self.absent {
+        for (runtime, _) in self.absent.iter().filter(|(_, is_named)| *is_named) {
             writeln!(f, "not found: {runtime}")?;
         }
         for change in &self.changes {
@@ -277,6 +287,10 @@ impl fmt::Display for SetupReport {
         }
         for line in &self.proof.shown {
             writeln!(f, "proved: {line}")?;
+        }
+        if !self.choices.flags().is_empty() {
+            let choices = &self.choices;
+            writeln!(f, "choices: {choices}; later runs keep each until --forget")?;
         }
         for line in self.warnings() {
             writeln!(f, "warning: {line}")?;

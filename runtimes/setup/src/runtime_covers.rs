@@ -13,7 +13,7 @@ use toml::{Table, Value};
 use crate::certs_dir::node_config;
 use crate::host::HostRoot;
 use crate::host_list::host_of;
-use crate::mirror_entries::{DIGESTS, DIGESTS_ELEMENT, FIRST, FIRST_ELEMENT};
+use crate::mirror_entries::{DIGESTS, DIGESTS_ELEMENT, FIRST, FIRST_ELEMENT, outside_loopback};
 use crate::node_copy;
 use crate::runtimes::containerd::host_directories::{HostsRoot, RegistryDirectory, in_effect};
 use crate::runtimes::containerd::settings::ContainerdSettings;
@@ -129,12 +129,12 @@ fn of_docker(host: &HostRoot, mirror: &str) -> Option<RuntimeCovers> {
     }
 }
 
-/// Podman and CRI-O. A later file's table replaces an earlier one for the same registry.
+/// Podman and CRI-O. For one registry, the first table of the last file applies.
 fn of_containers(host: &HostRoot, mirror: &str) -> Option<RuntimeCovers> {
     let directory = Path::new(containers::DIRECTORY);
     let mut drop_ins = host.list(directory);
     drop_ins.retain(|it| it.ends_with(".conf"));
-    let files = std::iter::once(directory.with_file_name("registries.conf"))
+    let files = std::iter::once(containers::FILE.into())
         .chain(drop_ins.iter().map(|it| directory.join(it)));
     let files = Vec::from_iter(files.filter_map(|it| host.text(it)?.parse::<Table>().ok()));
     let judge = |table: &Table| {
@@ -146,11 +146,11 @@ fn of_containers(host: &HostRoot, mirror: &str) -> Option<RuntimeCovers> {
         };
         Some((name.to_owned(), cover))
     };
-    let registries = files.iter().flat_map(|it| tables(it, "registry"));
+    let registries = files.iter().flat_map(|it| tables(it, "registry").rev());
     ListedCovers::new(registries.filter_map(judge)).if_mirror_is_named()
 }
 
-fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> + use<'a> {
+fn tables<'a>(table: &'a Table, key: &str) -> impl DoubleEndedIterator<Item = &'a Table> + use<'a> {
     let items = table.get(key).and_then(Value::as_array);
     items.into_iter().flatten().filter_map(Value::as_table)
 }
@@ -179,7 +179,7 @@ fn cover_of(
     let (mut cover, mut has_plain_address) = (RuntimeCover::Bypassed, false);
     for url in hosts {
         let url = url.as_ref();
-        if host_of(url) != mirror {
+        if host_of(url) != mirror && host_of(url) != outside_loopback(mirror) {
             continue;
         }
         let has = |name: &str| url.split('/').any(|it| it == name.trim_start_matches('/'));

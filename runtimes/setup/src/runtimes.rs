@@ -44,6 +44,7 @@ pub struct FoundRuntime {
     pub(crate) programs: Vec<(String, Option<ProgramVersion>)>,
     pub(crate) targets: Vec<TargetFile>,
     pub(crate) notes: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Registries for which settings of other programs or people bypass the mirror.
     pub(crate) not_mirrored: Vec<String>,
     /// Registries for which the existing settings name the mirror already.
@@ -55,6 +56,14 @@ impl RuntimeChoice {
     pub fn runtimes(choices: &[Self]) -> Vec<RuntimeFamily> {
         let chosen = |runtime: &RuntimeFamily| choices.iter().any(|one| one.of().contains(runtime));
         RuntimeFamily::ALL.into_iter().filter(chosen).collect()
+    }
+
+    /// The runtimes that `choices` select only with `all`.
+    pub fn unnamed(choices: &[Self]) -> Vec<RuntimeFamily> {
+        let named = Vec::from_iter(choices.iter().copied().filter(|it| *it != Self::All));
+        let mut runtimes = Self::runtimes(choices);
+        runtimes.retain(|it| !Self::runtimes(&named).contains(it));
+        runtimes
     }
 
     fn of(self) -> &'static [RuntimeFamily] {
@@ -98,10 +107,15 @@ impl RuntimeFamily {
         if programs.is_empty() && !marked {
             return Ok(None);
         }
+        let is_unused = self == Self::Containerd && containerd::is_only_dockers(view.host);
+        if is_unused && options.unnamed_runtimes.contains(&self) {
+            return Ok(None);
+        }
         let version = programs.first().and_then(|(_, version)| version.clone());
         let RuntimePlan {
             files,
             notes,
+            warnings,
             not_mirrored,
             mirrored,
         } = match self {
@@ -115,6 +129,7 @@ impl RuntimeFamily {
             programs,
             targets: files,
             notes,
+            warnings,
             not_mirrored,
             mirrored,
         }))

@@ -7,20 +7,20 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::apply::HostEditor;
 use crate::authority;
+use crate::ca_file::{self, CA_FILE};
+use crate::choices::SetupChoices;
 use crate::error::SetupError;
 use crate::fast_unpack;
-use crate::file_kind::FileKind;
 use crate::host::HostRoot;
 use crate::journal::JournalDirectory;
 use crate::mirror_entries::is_entry_of;
 use crate::options::SetupOptions;
-use crate::plan::{CA_FILE, FilePlan, HostView};
+use crate::plan::{FilePlan, HostView};
 use crate::probe::{ProbeFailure, ProbeReport};
 use crate::reload;
 use crate::report::{RunStatus, SetupReport};
 use crate::runtimes::{FoundRuntime, RuntimeFamily};
 use crate::service;
-use crate::turned_off;
 
 pub(crate) const JOURNAL: &str = "/var/lib/darner-setup";
 
@@ -46,26 +46,25 @@ impl SetupRun {
         let journal = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL))
             .load()
             .ok()?;
-        let (path, _) = journal
-            .files
-            .iter()
-            .find(|(path, entry)| path.ends_with(CA_FILE) && is_entry_of(&entry.mirror, mirror))?;
-        self.authority(Some(&self.host.resolve(path))).ok()
+        let copies = journal.files.iter();
+        copies
+            .filter(|(path, entry)| path.ends_with(CA_FILE) && is_entry_of(&entry.mirror, mirror))
+            .find_map(|(path, _)| self.authority(Some(&self.host.resolve(path))).ok())
+    }
+
+    /// The flags of earlier runs.
+    pub fn earlier_choices(&self) -> Result<SetupChoices, SetupError> {
+        let records = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL));
+        let view = HostView {
+            host: &self.host,
+            records: &records,
+            journal: &records.load()?,
+        };
+        Ok(view.choices())
     }
 
     pub fn is_of_running_host(&self) -> bool {
         self.host.is_running()
-    }
-
-    /// Whether an earlier run has added the mirror to a hosts.toml that darner did not create.
-    pub fn has_adopted(&self) -> bool {
-        let journal = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL)).load();
-        journal.is_ok_and(|journal| {
-            journal
-                .files
-                .values()
-                .any(|entry| entry.kind == FileKind::Hosts)
-        })
     }
 
     /// Changes the files and then calls `probe`, which tests the mirror. Its failure, SIGINT or SIGTERM rolls the changes back.
@@ -187,12 +186,12 @@ pub(crate) fn plan_setup(
     report: &mut SetupReport,
 ) -> Result<FilePlan, SetupError> {
     let mut plan = FilePlan::default();
-    let mut has_docker = fast_unpack::is_on_for_docker(view.host);
+    let mut has_docker = false;
     for runtime in runtimes {
         let found = match runtime.find(view, options) {
             Ok(Some(found)) => found,
             Ok(None) => {
-                report.absent(*runtime);
+                report.absent(*runtime, !options.unnamed_runtimes.contains(runtime));
                 continue;
             }
             Err(fault) => {
@@ -229,7 +228,7 @@ pub(crate) fn plan_setup(
     }
     if options.fast_unpack {
         if has_docker && !options.fast_unpack_for_docker {
-            report.warn("--fast-unpack is off for Docker unless you name it, as in `darner setup all docker --fast-unpack`".to_owned());
+            report.warn("--fast-unpack is off for Docker unless you name it, as in `darner setup docker --fast-unpack`".to_owned());
         }
         files.extend(fast_unpack::files(
             view.host,
@@ -238,10 +237,26 @@ pub(crate) fn plan_setup(
         ));
     }
     plan.extend(service::plan(view, &files, report));
-    for warning in turned_off::warnings(view.journal, &plan, options) {
+    for warning in ca_file::keep_while_needed(view, &mut plan) {
         report.warn(warning);
     }
+    // A flag that only leads to refusals would make every later run fail.
+    let choices = if report.runtimes.is_empty() {
+        view.choices()
+    } else {
+        options.choices.clone()
+    };
+    report.remembers(choices.clone());
+    remember(view, choices, &mut plan);
     Ok(plan)
+}
+
+/// Without files there is no journal, and so nothing to remember.
+fn remember(view: HostView<'_>, choices: SetupChoices, plan: &mut FilePlan) {
+    let has_files = !view.journal.files.is_empty() || !plan.files.is_empty();
+    if has_files && view.journal.choices.as_ref() != Some(&choices) {
+        plan.choices = Some(choices);
+    }
 }
 
 fn absent(runtimes: &[RuntimeFamily]) -> SetupError {
@@ -268,9 +283,15 @@ pub(crate) fn plan_teardown(
             Err(faults) => report.refused(*runtime, &faults),
         }
     }
+    let mut choices = view.choices();
     if runtimes == RuntimeFamily::ALL {
         plan.extend(service::plan(view, &[], report));
+        choices = SetupChoices::default();
     }
+    for warning in ca_file::keep_while_needed(view, &mut plan) {
+        report.warn(warning);
+    }
+    remember(view, choices, &mut plan);
     plan
 }
 

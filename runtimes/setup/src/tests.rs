@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
+use darner_service::identity::local::LocalTlsServer;
 use tempfile::TempDir;
 
 use crate::apply::{ApplyError, HostEditor};
@@ -17,18 +19,30 @@ use crate::report::SetupReport;
 use crate::runtimes::{FoundRuntime, RuntimeFamily};
 use crate::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
 
+mod ca_file;
+mod choices;
 mod containerd;
 mod disk;
 mod fixtures;
 mod forms;
 mod killed_runs;
+mod nerdctl;
 mod registries;
 mod registries_conf;
 mod registries_yaml;
 
 pub(crate) const MIRROR: &str = "http://127.0.0.1:7420";
-const SECURED: &str = "https://127.0.0.1:7420";
-const CA: &str = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
+pub(crate) const SECURED: &str = "https://127.0.0.1:7420";
+
+/// The CA certificate of a new mirror.
+pub(crate) fn ca() -> &'static str {
+    static CA: LazyLock<String> = LazyLock::new(|| {
+        let directory = tempfile::tempdir().unwrap();
+        let server = LocalTlsServer::open(directory.path(), [127, 0, 0, 1].into());
+        server.unwrap().authority().to_owned()
+    });
+    &CA
+}
 
 pub(crate) struct Sandbox(TempDir);
 
@@ -112,17 +126,9 @@ fn options(registries: &[&str]) -> SetupOptions {
             .map(|name| name.parse().unwrap())
             .collect(),
         only: !registries.is_empty(),
-        same_for_all: Vec::new(),
         wants_plain_http: true,
-        is_ca_from_outside: false,
-        adopt: crate::Adoption::None,
-        held_tags: false,
-        upstreams: Vec::new(),
-        discard_unpacked_layers: false,
         runtime_content: true,
-        fast_unpack: false,
-        fast_unpack_for_docker: false,
-        ca: None,
+        ..SetupOptions::default()
     }
 }
 
@@ -130,7 +136,8 @@ fn options(registries: &[&str]) -> SetupOptions {
 fn secured(options: SetupOptions) -> SetupOptions {
     SetupOptions {
         mirror: options.mirror.replace("http://", "https://"),
-        ca: Some(CA.to_owned()),
+        ca: Some(ca().to_owned()),
+        wants_plain_http: false,
         ..options
     }
 }
@@ -156,6 +163,12 @@ fn option_sets() -> [SetupOptions; 7] {
             ..options(&["reg.example:5000"])
         },
     ]
+}
+
+/// The mirror's tables in `registries.conf`.
+fn added_tables(sandbox: &Sandbox) -> toml::Table {
+    let text = sandbox.host().text("/etc/containers/registries.conf");
+    crate::edit::registries_conf::added(&text.unwrap_or_default())
 }
 
 fn json(report: &SetupReport) -> serde_json::Value {
@@ -233,8 +246,9 @@ async fn each_runtime_is_configured_in_its_own_format() {
         daemon["registry-mirrors"],
         serde_json::json!([MIRROR, "https://theirs.example"])
     );
-    let drop_in = sandbox.read("/etc/containers/registries.conf.d/50-darner.conf");
-    assert!(!drop_in.contains("quay.io"), "quay.io has a foreign table");
+    let tables = added_tables(&sandbox).to_string();
+    assert!(tables.contains("ghcr.io"), "{tables}");
+    assert!(!tables.contains("quay.io"), "quay.io has a foreign table");
     let k3s = sandbox.read("/etc/rancher/k3s/registries.yaml");
     assert!(k3s.contains("\"*\":") && k3s.contains(MIRROR), "{k3s}");
 }
@@ -257,8 +271,8 @@ async fn docker_and_podman_get_the_second_entry_only_with_held_tags() {
         };
         sandbox.set_up(&options).await.unwrap();
         let read = |path| sandbox.read(path).parse::<toml::Table>().unwrap();
-        let drop_in = read("/etc/containers/registries.conf.d/50-darner.conf");
-        let mut tables = drop_in["registry"].as_array().unwrap().iter();
+        let added = added_tables(&sandbox);
+        let mut tables = added["registry"].as_array().unwrap().iter();
         let ghcr = tables.find(|it| it["prefix"].as_str() == Some("ghcr.io"));
         let mirrors = ghcr.unwrap()["mirror"].as_array().unwrap().iter();
         let mirrors = mirrors.map(|mirror| {
@@ -327,20 +341,22 @@ async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
     }
     for place in [
         place.to_owned(),
+        "/etc/nerdctl/darner-certs.d".to_owned(),
+        "/etc/docker/certs.d/0.0.0.0:7420".to_owned(),
         "/etc/docker/certs.d/127.0.0.1:7420".to_owned(),
         "/etc/containers/certs.d/127.0.0.1:7420".to_owned(),
         "/etc/rancher/k3s".to_owned(),
     ] {
         let text = sandbox.read(&format!("{place}/darner-ca.crt"));
-        assert!(text.ends_with(CA), "{place}: {text}");
+        assert!(text.ends_with(ca()), "{place}: {text}");
     }
     let daemon = sandbox.read("/etc/docker/daemon.json");
     assert!(
-        daemon.contains(SECURED) && !daemon.contains(MIRROR),
+        daemon.contains("https://0.0.0.0:7420") && !daemon.contains(MIRROR),
         "{daemon}"
     );
-    let drop_in = sandbox.read("/etc/containers/registries.conf.d/50-darner.conf");
-    assert!(!drop_in.contains("insecure"), "{drop_in}");
+    let tables = added_tables(&sandbox).to_string();
+    assert!(!tables.contains("insecure"), "{tables}");
     let k3s = sandbox.read("/etc/rancher/k3s/registries.yaml");
     assert!(
         k3s.contains("ca_file: \"/etc/rancher/k3s/darner-ca.crt\""),
@@ -349,12 +365,12 @@ async fn with_tls_each_runtime_trusts_the_mirrors_authority() {
 
     // Only the path of the authority's file changes.
     let renewed = SetupOptions {
-        ca: Some(CA.replace("MIIB", "MIIC")),
+        ca: Some(ca().repeat(2)),
         ..secured(options(&[]))
     };
     let report = json(&sandbox.set_up(&renewed).await.unwrap());
     let changes = report["changes"].as_array().unwrap();
-    assert_eq!(changes.len(), 4, "{report}");
+    assert_eq!(changes.len(), 6, "{report}");
     assert!(report["restart_needed"].as_array().unwrap().is_empty());
     sandbox.set_up(&options(&[])).await.unwrap();
     assert!(!sandbox.path(&format!("{place}/darner-ca.crt")).exists());
@@ -396,60 +412,29 @@ async fn changes_no_longer_requested_are_reverted() {
 }
 
 #[tokio::test]
-async fn a_flag_that_is_not_repeated_is_named() {
-    let plain = || options(&[]);
-    let listed = options(&["reg.example:5000"]);
-    for (earlier, flag) in [
-        (
-            SetupOptions {
-                fast_unpack: true,
-                ..plain()
-            },
-            "--fast-unpack",
-        ),
-        (
-            SetupOptions {
-                discard_unpacked_layers: true,
-                ..plain()
-            },
-            "--discard-unpacked-layers",
-        ),
-        (
-            SetupOptions {
-                mirror: "http://127.0.0.1:7999".to_owned(),
-                ..plain()
-            },
-            "--mirror http://127.0.0.1:7999",
-        ),
-        (
-            SetupOptions {
-                only: false,
-                ..listed
-            },
-            "--registry reg.example:5000",
-        ),
-        (options(&["ghcr.io"]), "--only"),
-        (
-            SetupOptions {
-                held_tags: true,
-                ..plain()
-            },
-            "--held-tags",
-        ),
+async fn a_host_with_docker_alone_hears_of_no_other_runtime() {
+    let docker_host = [("/usr/bin/dockerd", ""), ("/usr/bin/containerd", "")];
+    let unnamed = SetupOptions {
+        unnamed_runtimes: RuntimeFamily::ALL.into(),
+        ..secured(options(&[]))
+    };
+    let sandbox = Sandbox::new(&docker_host);
+    let printed = sandbox.set_up(&unnamed).await.unwrap().to_string();
+    let findings = crate::check_host(&sandbox.host(), &options(&[]), None);
+    let printed = printed + &String::from_iter(findings.iter().map(ToString::to_string));
+    for word in ["containerd", "ctr", "Podman", "k3s", "Docker 24"] {
+        assert!(!printed.contains(word), "{word}: {printed}");
+    }
+
+    for (other_client, options) in [
+        ("/usr/bin/kubelet", &unnamed),
+        ("/usr/local/bin/nerdctl", &unnamed),
+        ("/usr/bin/ctr", &options(&[])),
     ] {
-        let sandbox = Sandbox::new(fixtures::EVERYTHING);
-        sandbox.write("/etc/systemd/system/darner@.service", "");
-        let turned_off = async |options: &SetupOptions| {
-            let report = sandbox.set_up(options).await.unwrap().to_string();
-            let flags = report
-                .lines()
-                .filter_map(|it| it.split_once("turns off ")?.1.split_once(','));
-            Vec::from_iter(flags.map(|it| it.0.to_owned()))
-        };
-        for _ in 0..2 {
-            assert_eq!(turned_off(&earlier).await, [""; 0], "{flag}");
-        }
-        assert_eq!(turned_off(&plain()).await, [flag]);
+        let sandbox = Sandbox::new(&docker_host);
+        sandbox.write(other_client, "");
+        let printed = sandbox.set_up(options).await.unwrap().to_string();
+        assert!(printed.contains("found containerd"), "{printed}");
     }
 }
 

@@ -50,6 +50,8 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * DAY);
 const RENEW_AFTER: Duration = Duration::from_secs(DAY);
 const DAY: u64 = 24 * 3600;
 const NAME: &str = "localhost";
+/// Linux connects this address to 127.0.0.1. Docker's classic image store verifies a mirror at no other local address.
+const UNSPECIFIED: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The TLS server for clients on this machine. Clones share it.
 #[derive(Clone)]
@@ -111,7 +113,7 @@ impl LocalTlsServer {
     /// # Errors
     /// The existing authority cannot be read, or is for other addresses. It is not overwritten.
     pub fn open(directory: &Path, listen: IpAddr) -> Result<Self, LocalError> {
-        let (addresses, now) = (addresses(listen), system_time());
+        let (mut addresses, now) = (addresses(listen), system_time());
         let (issuer, text) = match stored(directory, &addresses, now)? {
             StoredAuthority::Whole(issuer, text) => (*issuer, text),
             StoredAuthority::Missing => make(authority(&addresses), super::new_key()?)?,
@@ -126,6 +128,10 @@ impl LocalTlsServer {
         };
         let certificate =
             text[text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len())..].to_owned();
+        // Clients refuse the whole certificate if the CA does not permit one of its addresses.
+        if permits_unspecified_address(&certificate) {
+            addresses.push(UNSPECIFIED);
+        }
         // A node starts on a full disk too.
         if let Err(error) = save(directory, &text, &certificate) {
             tracing::warn!(directory = %directory.display(), %error, "the CA cannot be saved, so it lasts only until the next start");
@@ -177,6 +183,14 @@ impl LocalTlsServer {
         }
         Ok(cached.1.clone())
     }
+}
+
+/// Whether a mirror with this CA certificate, in PEM form, can be verified at `0.0.0.0`.
+pub fn permits_unspecified_address(authority: &str) -> bool {
+    let Ok(der) = CertificateDer::from_pem_slice(authority.as_bytes()) else {
+        return false;
+    };
+    X509Certificate::from_der(&der).is_ok_and(|(_, parsed)| permits(&parsed, UNSPECIFIED))
 }
 
 /// The addresses that the authority has to permit.
@@ -288,7 +302,8 @@ fn authority(addresses: &[IpAddr]) -> CertificateParams {
     // 127.0.0.0/8 is permitted already.
     let others = addresses
         .iter()
-        .filter(|address| !(address.is_ipv4() && address.is_loopback()));
+        .filter(|address| !(address.is_ipv4() && address.is_loopback()))
+        .chain([&UNSPECIFIED]);
     permitted.extend(others.map(|address| {
         GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(*address, bits(*address)))
     }));

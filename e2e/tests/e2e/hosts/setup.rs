@@ -143,7 +143,7 @@ fn the_next_run_rolls_back_a_killed_run() {
         // config.toml, `_default` and the nine built-in registries.
         let recovered = report["recovered"].as_array().context("recovered")?;
         ensure!(
-            dry_run.status.code() == Some(6) && recovered.len() == 11,
+            dry_run.status.code() == Some(6) && recovered.len() == 13,
             "{report}"
         );
         let done = text(&process::run(on_host("teardown", &root)?).await?);
@@ -190,7 +190,7 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
             format!("ok       mirror {mirror}: answers"),
             format!("ok       upstream {NAME} ({url}): has {image}, read without credentials"),
             format!("ok       round-trip {image}: the mirror has it for every runtime"),
-            "is set up, in 12 files".to_owned(),
+            "is set up, in 15 files".to_owned(),
         ] {
             ensure!(printed.contains(&line), "no {line:?} in\n{printed}");
         }
@@ -330,7 +330,7 @@ fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
         let done = text(&process::run(setup).await?);
         ensure!(done.contains("reloaded dockerd"), "{done}");
         ensure!(done.contains("is available to Docker"), "{done}");
-        let expected_mirror = format!("{mirror}/").replace("http:", "https:");
+        let expected_mirror = format!("{mirror}/").replace("http://127.0.0.1", "https://0.0.0.0");
         darner_e2e::wait::until("dockerd knows the mirror", async || {
             let mirrors = dockerd.mirrors().await.ok()?;
             (mirrors == [expected_mirror.clone()]).then_some(())

@@ -39,6 +39,8 @@ struct DockerHost {
     up: Darner,
     /// Forwards the mirror's port, which is closed without it.
     mirror: Option<JoinSet<()>>,
+    /// Where that port leads.
+    mirror_target: Arc<Mutex<SocketAddr>>,
     hub: DockerHub,
     /// Its certificate is of an authority that Docker does not trust.
     impostor_hub: DockerHub,
@@ -108,6 +110,7 @@ impl DockerHost {
         Ok(Self {
             dockerd,
             root,
+            mirror_target: Arc::new(Mutex::new(up.address("registry")?)),
             up,
             mirror: None,
             hub,
@@ -120,8 +123,8 @@ impl DockerHost {
 
     fn start_mirror(&mut self) -> Result<()> {
         let listener = self.dockerd.listen((Ipv4Addr::LOCALHOST, 7420).into())?;
-        let target = Arc::new(Mutex::new(self.up.address("registry")?));
-        self.mirror = Some(forward(listener, target));
+        *self.mirror_target.lock() = self.up.address("registry")?;
+        self.mirror = Some(forward(listener, self.mirror_target.clone()));
         Ok(())
     }
 
@@ -183,6 +186,16 @@ impl DockerHost {
         self.pull(image, &image.repository).await
     }
 
+    /// Checks that Docker sends no request to a server with another certificate on the mirror's port.
+    async fn ignores_another_program_on_the_port(&self, image: &TestImage) -> Result<()> {
+        *self.mirror_target.lock() = self.impostor_hub.address();
+        let before = self.impostor_hub.nginx.requests()?.len();
+        self.pull(image, &image.repository).await?;
+        let requests = self.impostor_hub.nginx.requests()?.split_off(before);
+        ensure!(requests.is_empty(), "the other program got {requests:?}");
+        Ok(())
+    }
+
     /// Checks that the mirror sends an image, and Docker Hub nothing.
     async fn check_pulls_from_mirror(&self, image: &TestImage, repository: &str) -> Result<()> {
         let served = async || {
@@ -230,6 +243,8 @@ async fn check_pulls_and_trust(scene: &Scene, system: &System, store: ImageStore
         host.check_pulls_from_mirror(&images.small, &repository)
             .await?;
     }
+    host.ignores_another_program_on_the_port(&images.tiny)
+        .await?;
     host.mirror = None;
     host.trusts_only_docker_hub(&images.multi).await?;
 
@@ -274,13 +289,17 @@ fn docker_28_with_containerds_store_pulls_and_trusts_as_before() {
 #[test]
 #[ignore = "./test all: a newer release"]
 fn docker_29_pulls_and_trusts_as_before() {
-    scene::run(
-        "setup_docker_29",
-        async |scene| match System::with_docker_29(&names(scene)?) {
-            Some(system) => check_pulls_and_trust(scene, &system, ImageStore::Containerd).await,
-            None => Ok(()),
-        },
-    );
+    for (name, store) in [
+        ("setup_docker_29", ImageStore::Containerd),
+        ("setup_docker_29_classic", ImageStore::Layers),
+    ] {
+        scene::run(name, async |scene| {
+            match System::with_docker_29(&names(scene)?) {
+                Some(system) => check_pulls_and_trust(scene, &system, store).await,
+                None => Ok(()),
+            }
+        });
+    }
 }
 
 fn gets_a_held_tag_only_with_the_flag(name: &str, store: ImageStore) {

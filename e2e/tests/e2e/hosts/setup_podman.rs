@@ -99,7 +99,7 @@ impl Programs {
 fn settings(open: &str) -> [String; 2] {
     [
         format!(
-            "[registries.block]\nregistries = ['{BLOCKED}']\n[registries.insecure]\nregistries = ['{open}']\n"
+            "[[registry]]\nlocation = '{BLOCKED}'\nblocked = true\n[[registry]]\nlocation = '{open}'\ninsecure = true\n"
         ),
         format!(
             "[[registry]]\nprefix = '*.test'\ninsecure = true\n[[registry]]\nlocation = '{BLOCKED}/'\n\
@@ -180,6 +180,58 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
             teardown.args(["teardown", "podman", "--root"]).arg(&root);
             process::run(teardown).await?;
             ensure!(tree::read(&etc)? == files, "files are not as they were");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "./test extended: needs root"]
+fn a_block_that_is_added_after_setup_stops_the_pull() {
+    scene::run("setup_later_block", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let open = upstream.url().replace("http://127.0.0.1", OPEN);
+        let up = up_settings(scene, &upstream)?.upstream(&open, &upstream.url());
+        let up = Darner::start(scene, "up", "up", &up).await?;
+        let root = scene.make_directory("host")?;
+        let etc = root.join("etc/containers");
+        fs::create_dir_all(etc.join("registries.conf.d"))?;
+        fs::create_dir_all(root.join("var/lib"))?;
+        fs::write(
+            etc.join("policy.json"),
+            r#"{"default": [{"type": "insecureAcceptAnything"}]}"#,
+        )?;
+        let (main, drop_in) = (
+            etc.join("registries.conf"),
+            etc.join("registries.conf.d/00.conf"),
+        );
+        let set_up = async || {
+            let mut setup = darner::command()?;
+            setup.args(["setup", "podman", "--mirror", &up.url("registry")?]);
+            setup.args(["--same-for-all", &open, "--root"]).arg(&root);
+            process::run(setup).await
+        };
+        let releases = Programs::of(Release::tested(), scene, &root)?;
+        let reference = upstream.images.tiny.reference(&open);
+        let pulls = async |is_blocked: bool| {
+            for programs in &releases {
+                let pulled = programs.pull("skopeo", &reference).await?;
+                let names_block = String::from_utf8_lossy(&pulled.stderr).contains("blocked");
+                let is_expected =
+                    pulled.status.success() != is_blocked && names_block == is_blocked;
+                ensure!(is_expected, "{pulled:?}");
+            }
+            Ok(())
+        };
+        for file in [&main, &drop_in] {
+            fs::write(&main, "")?;
+            set_up().await?;
+            pulls(false).await?;
+            let block = format!("[[registry]]\nlocation = '{open}'\nblocked = true\n");
+            fs::write(file, fs::read_to_string(file).unwrap_or_default() + &block)?;
+            pulls(true).await?;
+            set_up().await?;
+            pulls(true).await?;
         }
         Ok(())
     });

@@ -191,7 +191,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
 
 #[test]
 #[ignore = "./test extended: needs root"]
-fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loopback() {
+fn dockers_classic_store_pulls_over_tls_and_refuses_an_impostor() {
     scene::run("setup_tls_docker", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
@@ -207,10 +207,8 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
         let mut setup = dockerd.command_in_namespaces(&machine::darner()?)?;
         set_up(&mut setup, "docker", &up, &authority)?;
         setup.args(["--probe", &upstream.images.tiny.reference("docker.io")]);
-        let done = process::run(setup).await?;
-        let done = String::from_utf8_lossy(&done.stdout).into_owned();
-        ensure!(done.contains("accepts any certificate"), "{done}");
-        let expected_mirror = format!("{}/", secured(&up)?);
+        process::run(setup).await?;
+        let expected_mirror = format!("{}/", secured(&up)?).replace("127.0.0.1", "0.0.0.0");
         wait::until("dockerd knows the mirror", async || {
             let mirrors = dockerd.mirrors().await.ok()?;
             (mirrors == [expected_mirror.clone()]).then_some(())
@@ -221,16 +219,15 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
 
-        // Check that the warning is true.
         let port = up.address("registry")?;
         up.kill()?;
         let impostor = Impostor::take(scene, port).await?;
         let other = &upstream.images.multi;
         let _ = dockerd.pull(&other.repository, &other.tag).await;
-        let (_, deceived) = impostor.seen();
+        let (connections, deceived) = impostor.seen();
         ensure!(
-            deceived > 0,
-            "dockerd rejected the impostor, so the warning is out of date"
+            connections > 0 && deceived == 0,
+            "{deceived} of {connections} connections trusted the impostor"
         );
 
         let mut teardown = dockerd.command_in_namespaces(&machine::darner()?)?;

@@ -276,7 +276,7 @@ fn podman_gets_a_held_tag_only_with_the_flag_and_after_its_own_try() {
         routes
             .set_up(&root, &["podman", "--registry", HOST])
             .await?;
-        let settings = root.join("etc/containers/registries.conf.d/50-darner.conf");
+        let settings = root.join("etc/containers/registries.conf");
         let podman = Podman::of(&system, Program::Podman, scene, "podman", &settings).await?;
         let variables = routes.variables(routes.authority.file());
         let reference = routes.old.reference(HOST);

@@ -8,17 +8,22 @@ use toml::{Table, Value};
 use super::Finding;
 use super::runtimes::address;
 use crate::host_list::HOSTS_FILE;
-use crate::mirror_entries::{FIRST, REDIRECT, plain_address};
+use crate::mirror_entries::{FIRST, REDIRECT, is_named_in, plain_address};
+use crate::options::SetupOptions;
 use crate::plan::HostView;
 use crate::runtimes::containerd;
 use crate::runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
 
 /// Checks an installed runtime.
-pub(super) fn run_checks(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Vec<Finding> {
-    let mirror = address(mirror);
+pub(super) fn run_checks(
+    view: HostView<'_>,
+    found: &FoundRuntime,
+    options: &SetupOptions,
+) -> Vec<Finding> {
+    let mirror = options.address();
     let checked = match found.runtime {
         RuntimeFamily::Containerd => host_files(view, found, mirror),
-        RuntimeFamily::Docker => docker(view, found, mirror),
+        RuntimeFamily::Docker => docker(view, found, options),
         RuntimeFamily::Containers => tables(view, mirror),
         RuntimeFamily::K3s => registries_yaml(view, mirror),
     };
@@ -126,9 +131,12 @@ fn misconfiguration(table: &Table, mirror: &str) -> (bool, Option<(&'static str,
 }
 
 /// Docker always falls back to Docker Hub.
-fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackCheck {
+fn docker(view: HostView<'_>, found: &FoundRuntime, options: &SetupOptions) -> FallbackCheck {
     let texts = [view.host.text(docker::FILE), docker::hub_hosts(view.host)];
-    let named = texts.iter().flatten().filter(|text| text.contains(mirror));
+    let named = texts
+        .iter()
+        .flatten()
+        .filter(|text| is_named_in(text, options.address()));
     let mut checked = FallbackCheck {
         named: named.count(),
         description: "without the mirror it goes on to the registry itself; what it had of an image from the \
@@ -141,6 +149,18 @@ fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackChe
         checked.broken.push(
             Finding::failure("tls", docker::FILE, found)
                 .fix("`darner setup docker`, which writes that hosts.toml; or remove the mirror"),
+        );
+    }
+    if !options.wants_plain_http
+        && let Some(url) = docker::unverified_entry(view.host, &options.mirror)
+    {
+        let found = format!(
+            "has the mirror as {url}, where the classic image store verifies nothing: while the mirror is stopped, any \
+             program on its port can supply images, and gets the Docker Hub password"
+        );
+        checked.broken.push(
+            Finding::warning("tls", docker::FILE, found)
+                .fix("`darner setup docker`; first remove the entry if you wrote it yourself"),
         );
     }
     checked
@@ -190,10 +210,17 @@ fn tables(view: HostView<'_>, mirror: &str) -> FallbackCheck {
             }
         }
     }
+    if let Some(path) = containers::own_drop_in(view) {
+        let found = "overrides the tables in registries.conf, also those that block a registry";
+        checked.broken.push(
+            Finding::warning("registries.conf", path.display().to_string(), found)
+                .fix("`darner setup` again"),
+        );
+    }
     let outdated = containers::outdated(view);
     if !outdated.is_empty() {
-        let found = "have a table for the mirror that no longer fits the other settings of this host, and overrules \
-                     them";
+        let found = "the mirror's table no longer fits the other settings of this host. It may \
+                     overrule them, or make every pull fail";
         checked.broken.push(
             Finding::failure("registries.conf", outdated.join(", "), found)
                 .fix("`darner setup` again"),

@@ -9,6 +9,7 @@ use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList};
 use crate::journal::JournalEntry;
 use crate::plan::{HostView, OURS};
 use crate::runtimes::RuntimeFamily;
+use crate::runtimes::containerd::nerdctl;
 
 /// Only the first, since every file hides a change in `_default`.
 pub(super) fn run_checks(view: HostView<'_>, runtime: RuntimeFamily) -> Option<Finding> {
@@ -16,9 +17,9 @@ pub(super) fn run_checks(view: HostView<'_>, runtime: RuntimeFamily) -> Option<F
     let files = view.journal.files.iter();
     let found = files
         .filter(|(path, entry)| entry.runtime == name && path.ends_with(HOSTS_FILE))
+        .filter(|(path, _)| !path.starts_with(nerdctl::ROOT))
         .find_map(|(path, entry)| difference(view, path, entry))?;
-    let fix =
-        format!("`darner setup {name}` again, with its earlier flags; or `darner teardown {name}`");
+    let fix = format!("`darner setup {name}` again, or `darner teardown {name}`");
     Some(Finding::failure("runtime", runtime.to_string(), found).fix(fix))
 }
 

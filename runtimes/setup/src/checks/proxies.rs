@@ -60,6 +60,14 @@ pub(super) fn run_checks(
         .collect()
 }
 
+/// Where Docker's daemon has a proxy that it would use for `url`.
+pub(crate) fn docker_proxy_for(host: &HostRoot, url: &str) -> Option<String> {
+    let of_unit = || of_unit(host, "docker.service");
+    let mut environment = of_process(host, docker::DAEMON).unwrap_or_else(of_unit);
+    environment.apply_daemon_json(host);
+    environment.proxies(url).map(|_| environment.origin)
+}
+
 /// Whether a daemon sends HTTPS requests to the proxy at `proxy`, a `host:port`.
 pub(super) fn uses_proxy(host: &HostRoot, process: &str, unit: &str, proxy: &str) -> bool {
     let environment = of_process(host, process).unwrap_or_else(|| of_unit(host, unit));

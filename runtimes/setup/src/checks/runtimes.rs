@@ -11,13 +11,16 @@ use darner_service::telemetry::with_causes;
 use super::Finding;
 use super::{fallback, hidden_files, proxies};
 use crate::bypass::why_node_bypasses;
-use crate::host::{HostRoot, ProgramVersion};
+use crate::ca_file::CA_FILE;
+use crate::file_kind::FileKind;
+use crate::host::{FileState, HostRoot, ProgramVersion};
 use crate::journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
-use crate::mirror_entries::DIGESTS;
+use crate::mirror_entries::{DIGESTS, is_named_in, outside_loopback};
 use crate::options::SetupOptions;
-use crate::plan::HostView;
+use crate::plan::{FilePlan, HostView};
 use crate::reload::ReloadMethod;
-use crate::runtimes::{FoundRuntime, RuntimeFamily, containerd};
+use crate::runtimes::containerd::nerdctl;
+use crate::runtimes::{FoundRuntime, RuntimeFamily, containerd, docker};
 use crate::session::JOURNAL;
 
 /// What to do about a runtime that `darner setup` refuses.
@@ -39,10 +42,13 @@ pub(super) fn run_checks(host: &HostRoot, options: &SetupOptions) -> Vec<Finding
     let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
     let journal = match records.load() {
         Ok(journal) => journal,
+        Err(error) if error.needs_root() => {
+            let found = "not checked: only root can read which files `darner setup` has changed";
+            return vec![Finding::warning("runtime", "", found).fix("run this as root")];
+        }
         Err(error) => {
             return vec![
-                Finding::failure("setup", "", with_causes(&error))
-                    .fix("run this as root, or see what the message says"),
+                Finding::failure("setup", "", with_causes(&error)).fix("do as the message says"),
             ];
         }
     };
@@ -57,6 +63,13 @@ pub(super) fn run_checks(host: &HostRoot, options: &SetupOptions) -> Vec<Finding
         host,
         records: &records,
         journal: &journal,
+    };
+    let choices = view.choices();
+    let options = &SetupOptions {
+        mirror: options.mirror.clone(),
+        upstreams: options.upstreams.clone(),
+        unnamed_runtimes: RuntimeFamily::ALL.into(),
+        ..SetupOptions::of(choices, None)
     };
     for runtime in RuntimeFamily::ALL {
         findings.extend(check_runtime(view, runtime, options));
@@ -97,27 +110,60 @@ fn check_runtime(
     };
     let programs = programs(&found);
     let subject = format!("{runtime}{programs}");
-    let mut findings = if entries.is_empty() {
+    // A copy of the CA may be all that is left, or all that settings by hand need.
+    let is_set_up = entries.iter().any(|(path, _)| !path.ends_with(CA_FILE));
+    let mut findings = if !is_set_up {
         vec![check_manual_setup(view, &found, options, subject)]
     } else {
         check_written_files(view, &entries, mirror, &subject)
     };
     findings.extend(check_effective(view, runtime, found.version()));
+    if is_set_up {
+        findings.extend(repeat_warnings(view, runtime, options, &entries));
+    }
     findings.extend(hidden_files::run_checks(view, runtime));
     findings.extend(check_logins(view, &found, options));
+    findings.extend(check_nerdctl(view, &found));
     let notes = found.notes.iter();
     findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));
     let named = entries.iter().map(|(_, entry)| entry.mirror.as_str());
     let named: BTreeSet<_> = named.filter(|mirror| !mirror.is_empty()).collect();
     findings.extend(check_remote_mirrors(&named, &runtime));
-    let mirrors: Vec<_> = if named.is_empty() {
+    let mut mirrors: Vec<_> = if named.is_empty() {
         vec![mirror]
     } else {
         named.into_iter().collect()
     };
+    let of_classic_store = outside_loopback(&secured(options).mirror);
+    let daemon_json = view.host.text(docker::FILE).unwrap_or_default();
+    if runtime == RuntimeFamily::Docker && daemon_json.contains(&of_classic_store) {
+        mirrors.push(&of_classic_store);
+    }
     findings.extend(proxies::run_checks(view.host, runtime, &mirrors));
-    findings.extend(fallback::run_checks(view, &found, mirror));
+    findings.extend(fallback::run_checks(view, &found, options));
     findings
+}
+
+/// The warnings that `darner setup` would print with the CA that the runtime has now.
+fn repeat_warnings(
+    view: HostView<'_>,
+    runtime: RuntimeFamily,
+    options: &SetupOptions,
+    entries: &[(&PathBuf, &JournalEntry)],
+) -> Vec<Finding> {
+    let mut copies = entries.iter().filter(|(path, _)| path.ends_with(CA_FILE));
+    let options = match copies.find_map(|(path, _)| view.host.text(path)) {
+        Some(ca) => SetupOptions {
+            ca: Some(ca),
+            ..secured(options)
+        },
+        None => options.clone(),
+    };
+    let found = runtime.find(view, &options).ok().flatten();
+    let warnings = found.into_iter().flat_map(|it| it.warnings);
+    warnings
+        .map(|text| Finding::warning("runtime", runtime.to_string(), text))
+        .collect()
 }
 
 /// Settings because of which the runtime does not read what was written for it, or does not start.
@@ -190,7 +236,7 @@ fn check_manual_setup(
         )
     };
     match view.plan(found.runtime.name(), &found.targets, &options.mirror) {
-        Ok(plan) if plan.changes.is_empty() => by_hand(),
+        Ok(plan) if !changes_settings(&plan) => by_hand(),
         _ if names(view, found.runtime, &secured(options)) => by_hand(),
         Ok(_) => Finding::warning("runtime", subject, "does not pull through the mirror")
             .fix("`darner setup`; --dry-run shows what that would change"),
@@ -214,7 +260,26 @@ fn names(view: HostView<'_>, runtime: RuntimeFamily, options: &SetupOptions) -> 
         return false;
     };
     let plan = view.plan(runtime.name(), &found.targets, &options.mirror);
-    !found.targets.is_empty() && plan.is_ok_and(|plan| plan.changes.is_empty())
+    !found.targets.is_empty() && plan.is_ok_and(|plan| !changes_settings(&plan))
+}
+
+/// nerdctl's files have a check of their own.
+fn changes_settings(plan: &FilePlan) -> bool {
+    let mut paths = plan.changes.iter().map(|it| &it.path);
+    paths.any(|path| !path.starts_with(nerdctl::ROOT))
+}
+
+fn check_nerdctl(view: HostView<'_>, found: &FoundRuntime) -> Option<Finding> {
+    let mut planned = found.targets.iter().map(|it| &it.path);
+    let config = planned.rfind(|path| path.starts_with(nerdctl::ROOT))?;
+    view.host.program("nerdctl")?;
+    let text = if view.journal.files.contains_key(config) {
+        let hidden = nerdctl::hidden_directory(view)?;
+        format!("does not see {}, which was added later", hidden.display())
+    } else {
+        "reads containerd's hosts.toml files, at which the mirror may give it a virtual repository's public image".to_owned()
+    };
+    Some(Finding::warning("runtime", "nerdctl", text).fix("`darner setup containerd`"))
 }
 
 /// Checks that the files written by `darner setup` are unchanged, name this mirror, and are in effect.
@@ -227,7 +292,12 @@ fn check_written_files(
     let mut findings = Vec::new();
     for (path, entry) in entries {
         let now = view.host.read(path).ok().flatten();
-        if now.is_none_or(|now| digest(&now.bytes) != entry.written) {
+        // Operators keep their own settings in `registries.conf` too.
+        let has_tables = |now: &FileState| {
+            entry.kind == FileKind::RegistriesConf
+                && is_named_in(&String::from_utf8_lossy(&now.bytes), address(&entry.mirror))
+        };
+        if now.is_none_or(|now| digest(&now.bytes) != entry.written && !has_tables(&now)) {
             let found = format!(
                 "{} was changed or removed after it was set up",
                 path.display()

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::ca_file::CA_FILE;
 use crate::host::HostRoot;
 use crate::journal::JournalDirectory;
-use crate::plan::CA_FILE;
 use crate::session::JOURNAL;
 
 /// How the runtimes of a host connect to the mirror.
@@ -23,8 +23,10 @@ impl RuntimeTls {
         let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
         // The runtime checks report an unreadable journal.
         let journal = records.load().unwrap_or_default();
-        let mirrors = || journal.files.values().map(|entry| entry.mirror.as_str());
-        let files = journal.files.keys().filter(|path| path.ends_with(CA_FILE));
+        let (copies, settings): (Vec<_>, Vec<_>) =
+            (journal.files.iter()).partition(|(path, _)| path.ends_with(CA_FILE));
+        let mirrors = || settings.iter().map(|(_, entry)| entry.mirror.as_str());
+        let files = copies.into_iter().map(|(path, _)| path);
         Self {
             secured: mirrors().any(|mirror| mirror.starts_with("https://")),
             plain: mirrors().any(|mirror| mirror.starts_with("http://")),

@@ -3,6 +3,7 @@
 use super::Finding;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::pull_settings::{allows_fast_unpack, unpacks_in_parallel};
+use crate::runtimes::containerd::is_only_dockers;
 
 const CHECK: &str = "unpacking";
 
@@ -24,7 +25,7 @@ pub fn check_parallel_unpacking(host: &HostRoot) -> Option<Finding> {
 /// A note if containerd's config file allows fast unpacking. `fix` says how to turn it on.
 pub fn suggest_fast_unpack(host: &HostRoot, fix: &str) -> Option<Finding> {
     let found = "would start pods of large images in about half the time with fast unpacking";
-    allows_fast_unpack(host).then(|| {
+    (allows_fast_unpack(host) && !is_only_dockers(host)).then(|| {
         Finding::note(CHECK, "containerd", found)
             .fix(format!("{fix}; see docs/how-to/fast-unpack.md"))
     })

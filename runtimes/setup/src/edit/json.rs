@@ -5,7 +5,7 @@ use jsonc_parser::cst::{CstArray, CstInputValue, CstObject, CstRootNode};
 use serde_json::Value;
 
 use super::EditError;
-use crate::mirror_entries::{FIRST, is_entry_of};
+use crate::mirror_entries::{FIRST, is_entry_of, plain_address};
 
 const KEY: &str = "registry-mirrors";
 /// Docker Hub as one of the mirrors, so that Docker tries it before the second entry.
@@ -28,6 +28,12 @@ pub(crate) enum DockerEntries {
     Both,
     /// Only the plain address, since Docker before 25 does not start if a mirror's URL has a path.
     Plain,
+}
+
+/// Whether `registry-mirrors` has any entry of the mirror.
+pub(crate) fn names(text: &str, mirror: &str) -> bool {
+    let listed = read(text).and_then(|value| mirrors(&value));
+    listed.is_ok_and(|all| all.iter().any(|url| is_same_mirror(url, mirror)))
 }
 
 /// Adds `mirror`, unless the text names it already.
@@ -98,8 +104,9 @@ pub(crate) fn strip(text: &str, mirror: &str) -> Result<Option<String>, EditErro
     if !is_added.contains(&true) {
         return Ok(Some(text.to_owned()));
     }
-    if listed.contains(&format!("{mirror}{FIRST}"))
-        && listed.iter().any(|url| url == mirror)
+    let ours = || listed.iter().filter(|url| is_same_mirror(url, mirror));
+    if ours().any(|url| url.ends_with(FIRST))
+        && ours().any(|url| url == plain_address(url))
         && let Some(hub) = listed.iter().rposition(|url| url == HUB)
     {
         is_added[hub] = true;

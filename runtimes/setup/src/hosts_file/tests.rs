@@ -1,4 +1,5 @@
 use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::time::Duration;
 
 use super::*;
 use crate::certs_dir::MOVED_CONFIGS;
@@ -141,7 +142,7 @@ async fn a_file_with_tls_is_never_without_its_authority() {
     }
     assert!(!hosts_file.exists());
     assert!(
-        started.elapsed() >= CA_REMOVAL_DELAY,
+        started.elapsed() >= ca_file::REMOVAL_DELAY,
         "a pull that has just read hosts.toml finds no CA"
     );
     reverting.await.unwrap().unwrap();
@@ -549,4 +550,22 @@ async fn a_file_with_the_redirect_is_rewritten() {
         );
         assert_eq!(beyond_built_in(&node), ["_default"]);
     }
+}
+
+#[tokio::test]
+async fn no_file_goes_on_naming_a_damaged_copy_of_the_ca() {
+    const COPY: &str = "/etc/containerd/certs.d/darner-ca.crt";
+    let node = node("", &[("/authority.pem", crate::tests::ca())]);
+    let command = HostsFile {
+        ca: Some(node.path("/authority.pem")),
+        ..command(&node, MIRROR, false)
+    };
+    for _ in 0..2 {
+        command.run(&[], no_upstreams).await.unwrap();
+        assert!(node.read(COPY).ends_with(crate::tests::ca()));
+        node.write(COPY, "");
+    }
+    fs::remove_file(node.path("/authority.pem")).unwrap();
+    command.run(&[], no_upstreams).await.unwrap_err();
+    assert!(!node.path(EVERY).exists() && !node.path(GHCR).exists());
 }

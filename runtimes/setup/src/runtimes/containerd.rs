@@ -17,7 +17,7 @@ use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, Obstacle};
 use crate::mirror_entries::DIGESTS;
 use crate::node_bypass::NodeBypass;
 use crate::options::{Adoption, SetupOptions};
-use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
+use crate::plan::{Edit, FilePlan, HostView, PlanError, RuntimePlan, TargetFile};
 use host_directories::{HostsRoot, RegistryDirectory};
 use host_files::{HostFilePlan, HostFilePlanner, foreign};
 pub(crate) use settings::{CONFIG, DISCARD, redacted_config};
@@ -27,14 +27,27 @@ pub(crate) mod authorities;
 mod dump;
 pub(crate) mod host_directories;
 pub(crate) mod host_files;
+pub(crate) mod nerdctl;
 pub(crate) mod settings;
 
 /// The runtime's name in the journal and in JSON output.
 pub(super) const NAME: &str = "containerd";
 /// The customary directory of hosts.toml files.
-const CERTS_DIR: &str = "/etc/containerd/certs.d";
+pub(crate) const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
 pub(crate) const DOCKER_CERTS_DIR: &str = "/etc/docker/certs.d";
+
+const HEADING: &str =
+    "# Written by `darner setup`, which overwrites changes; `darner teardown` removes it.\n";
+/// Programs and paths which show that containerd has other clients than Docker.
+const OTHER_CLIENTS: [&str; 4] = ["kubelet", "kubeadm", "crictl", "nerdctl"];
+const PATHS_OF_OTHER_CLIENTS: [&str; 5] = [
+    CERTS_DIR,
+    nerdctl::CONFIG,
+    "/etc/crictl.yaml",
+    "/etc/kubernetes",
+    "/var/lib/kubelet",
+];
 
 /// The advice if containerd does not read the mirror's hosts.toml.
 const SET_UP: &str = "`darner setup containerd`, and restart containerd";
@@ -96,7 +109,7 @@ pub(super) fn targets(
         logins: &logins,
         hosts_dir: &hosts_dir,
         later: &[],
-        heading: &format!("{OURS}`, which overwrites changes; `darner teardown` removes it.\n"),
+        heading: HEADING,
         fields: options.host_fields(""),
         sends_credentials: !settings.is_cri_disabled(),
     };
@@ -116,7 +129,27 @@ pub(super) fn targets(
         targets.not_mirrored.push(directory.registry);
     }
     targets.files.extend(ca.into_iter().chain(files));
+    if !settings.is_cri_disabled() {
+        match nerdctl::targets(view, options, &hosts_dir) {
+            Ok(files) => targets.files.extend(files),
+            Err(warning) => targets.warnings.push(warning),
+        }
+    }
     Ok(targets)
+}
+
+/// Whether containerd is on the host only because Docker needs it. Docker reads none of its settings for registries.
+pub(crate) fn is_only_dockers(host: &HostRoot) -> bool {
+    let (programs, paths) = super::RuntimeFamily::Docker.signs();
+    let has_any = |programs: &[&str], paths: &[&str]| {
+        programs.iter().any(|it| host.program(it).is_some())
+            || paths.iter().any(|it| host.exists(it))
+    };
+    has_any(programs, paths) && !has_any(&OTHER_CLIENTS, &PATHS_OF_OTHER_CLIENTS)
+}
+
+pub(crate) fn has_cri(host: &HostRoot) -> bool {
+    !read_settings(host).is_ok_and(|it| it.is_cri_disabled())
 }
 
 /// The directories of hosts.toml files that the settings in `config` name, or else the customary ones.
@@ -475,8 +508,9 @@ pub(crate) fn fault(
         return Some((found, SET_UP));
     }
     let mut files = view.journal.files.iter();
-    let (file, _) =
-        files.find(|(path, entry)| entry.runtime == NAME && path.ends_with(HOSTS_FILE))?;
+    let (file, _) = files.find(|(path, entry)| {
+        entry.runtime == NAME && path.ends_with(HOSTS_FILE) && !path.starts_with(nerdctl::ROOT)
+    })?;
     let is_read = directories
         .iter()
         .any(|directory| file.starts_with(directory));

@@ -1,21 +1,25 @@
-//! Podman, Buildah, Skopeo and CRI-O: writes a drop-in with a table for each registry. They support
+//! Podman, Buildah, Skopeo and CRI-O: adds a table for each registry to `registries.conf`. They support
 //! no mirror for every registry, and do not send the registry's name, so it is part of the path.
 //!
 //! A table overrides all others that apply to the registry. A registry therefore gets one only
 //! where the other tables set nothing but `insecure`, which the new table repeats, and only if that
 //! holds for all users of the host.
+//!
+//! A drop-in would also override a block that an operator adds later. In the main file, a later block in any drop-in wins, and one in
+//! the same file makes these programs refuse the file until the next `darner setup`. Only a block of a whole domain, such as `*.io`,
+//! loses to the longer name; `darner doctor` reports that.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use ::toml::Table;
 use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
+use crate::edit::registries_conf;
 use crate::host::HostRoot;
 use crate::mirror_entries::{DIGESTS_ELEMENT, FIRST_ELEMENT};
 use crate::options::SetupOptions;
-use crate::plan::{Edit, HostView, OURS, PlanError, RuntimePlan, TargetFile};
+use crate::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
 use policy::{SignaturePolicy, Signatures};
 use registries::{RegistryTable, RegistryTables};
 use signatures::SignatureLookups;
@@ -24,16 +28,18 @@ mod policy;
 mod registries;
 mod signatures;
 
-/// CRI-O keeps the registries of [`DIRECTORY`] in memory, and reads the other files here at every pull.
+/// CRI-O keeps the registries of [`FILE`] and [`DIRECTORY`] in memory, and reads the other files here at every pull.
 pub(crate) const SETTINGS_ROOT: &str = "/etc/containers";
 pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
-const FILE: &str = "/etc/containers/registries.conf.d/50-darner.conf";
+pub(crate) const FILE: &str = "/etc/containers/registries.conf";
 /// Certificates by host and port.
 pub(crate) const CERTIFICATES: &str = "/etc/containers/certs.d";
 /// The default port of registries.
 const HTTPS: u16 = 443;
 const PORTS: &str = "\n# These allow pulls of images named with the port. Without them, containers/image would request an\n\
     # invalid name from the mirror.\n";
+const ADVICE: &str = "# Run `darner setup` again after you add a table for one of these registries, such as a block.\n";
+const LAST_ADVICE: &str = "# Keys such as unqualified-search-registries belong above all tables.\n";
 
 /// A user of the host, whose programs may read settings in the home directory.
 #[derive(Debug)]
@@ -78,13 +84,25 @@ pub(super) fn targets(
     } else {
         options
     };
+    let names = options.names(KNOWN.iter().map(|(name, _)| *name));
+    if settings.registries.has_old_format() {
+        targets.warnings.push(format!(
+            "Podman and CRI-O do not use the mirror, since {FILE} has the old format with [registries.…] tables, which \
+             cannot name a mirror; convert it as containers-registries.conf(5) describes, and run this again"
+        ));
+        targets.not_mirrored = names.into_iter().map(str::to_owned).collect();
+        return Ok(targets);
+    }
     let (mut new, mut signed) = (Vec::new(), Vec::new());
-    for name in options.names(KNOWN.iter().map(|(name, _)| *name)) {
+    // The entries that an operator adds by hand need the CA too.
+    let mut needs_ca = false;
+    for name in names {
         if settings
             .registries
             .name_mirror(&location(name, options), name)
         {
             targets.mirrored.push(name.to_owned());
+            needs_ca = true;
             continue;
         }
         let location = location(name, options);
@@ -97,21 +115,27 @@ pub(super) fn targets(
                 signed.extend(is_signed.then_some(location));
             }
             Err(obstacle) => {
+                needs_ca |= matches!(obstacle, Obstacle::Table(table) if !table.blocked);
                 targets.notes.push(obstacle.note(name, options));
                 targets.not_mirrored.push(name.to_owned());
             }
         }
     }
+    if needs_ca || !new.is_empty() {
+        let directory = Path::new(CERTIFICATES).join(options.address());
+        targets.files.extend(options.ca_in(&directory));
+    }
     if new.is_empty() {
         return Ok(targets);
     }
-    let directory = Path::new(CERTIFICATES).join(options.address());
-    targets.files.extend(options.ca_in(&directory));
     targets.files.extend(signatures::file(&signed));
-    targets.files.push(TargetFile {
-        path: PathBuf::from(FILE),
-        edit: Edit::Own(settings.drop_in(&new, options)),
-    });
+    let path = PathBuf::from(FILE);
+    let tables = settings.tables(&new, options);
+    let edit = match registries_conf::add(settings.registries.main_text(), &tables) {
+        Ok(text) => Edit::RegistriesConf(text),
+        Err(why) => return Err(PlanError::Edit { path, why }),
+    };
+    targets.files.push(TargetFile { path, edit });
     Ok(targets)
 }
 
@@ -140,8 +164,8 @@ fn notes(settings: &ContainersSettings, options: &SetupOptions) -> Vec<String> {
     }
     for file in settings.registries.hiding() {
         notes.push(format!(
-            "programs before Podman 6 that read {} ignore registries.conf of the system, and do not use the \
-             mirror; move its tables to {DIRECTORY}",
+            "programs that read {} ignore {FILE}, and do not use the mirror; move that file into a directory \
+             registries.conf.d beside it",
             file.display()
         ));
     }
@@ -176,30 +200,27 @@ impl ContainersSettings {
         self.registries.insecure(registry).map_err(Obstacle::Table)
     }
 
-    /// The text of the drop-in with a table for each of `new`; the flag says whether the registry
-    /// is insecure.
-    fn drop_in(&self, new: &[(&str, bool)], options: &SetupOptions) -> String {
-        let mut text = format!(
-            "{OURS}`, which overwrites changes; `darner teardown` removes it.\n\
-             # These tables override others for the same registries: run `darner setup` again after changing those.\n"
-        );
+    /// A table for each of `new`; the flag says whether the registry is insecure.
+    fn tables(&self, new: &[(&str, bool)], options: &SetupOptions) -> String {
+        let mut text = ADVICE.to_owned();
         let mut ported = String::new();
         for (name, insecure) in new {
-            text.push_str(&table(name, *insecure));
+            text.push_str(&table(name, name, *insecure));
             text.push('\n');
             text.push_str(&mirrors(name, *insecure, options));
             let port = format!("{name}:{HTTPS}");
             let has_port = name.parse().is_ok_and(|name: RegistryName| name.has_port());
             let is_named = has_port || new.iter().any(|(other, _)| *other == port);
-            if let (false, Ok(insecure)) = (is_named, self.insecure(&port)) {
-                ported.push_str(&table(&port, insecure));
+            if !is_named && !self.registries.has_prefix(&port) {
+                // With the name alone as its location, a block of the registry applies to this table too.
+                ported.push_str(&table(&port, name, *insecure));
             }
         }
         if !ported.is_empty() {
             text.push_str(PORTS);
             text.push_str(ported.trim_start());
         }
-        text
+        text + LAST_ADVICE
     }
 }
 
@@ -217,7 +238,7 @@ impl Obstacle<'_> {
         };
         let file = table.file.display();
         if table.blocked {
-            format!("{name} is blocked in {file}, and stays blocked")
+            format!("{name} is blocked in {file}, so setup gives it no table")
         } else if table.prefix == name {
             format!(
                 "{name} has a table in {file} already and does not use the mirror; add this to it:\n{}",
@@ -234,9 +255,9 @@ impl Obstacle<'_> {
     }
 }
 
-fn table(name: &str, insecure: bool) -> String {
+fn table(prefix: &str, location: &str, insecure: bool) -> String {
     let insecure = if insecure { "insecure = true\n" } else { "" };
-    format!("\n[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{insecure}")
+    format!("\n[[registry]]\nprefix = \"{prefix}\"\nlocation = \"{location}\"\n{insecure}")
 }
 
 /// The mirror's first entry. With `--held-tags`, the registry and the second entry follow, at which a pull by digest then begins.
@@ -303,23 +324,36 @@ pub(crate) fn files(view: HostView<'_>) -> BTreeSet<PathBuf> {
     registries::files(view.host, &users(view.host))
 }
 
-/// The registries for which the drop-in has a table that `darner setup` would not write now,
+/// A drop-in that `darner setup` wrote. It overrides every later block in [`FILE`].
+pub(crate) fn own_drop_in(view: HostView<'_>) -> Option<&Path> {
+    let mut files = view.journal.files.keys();
+    files
+        .find(|it| it.starts_with(DIRECTORY))
+        .map(PathBuf::as_path)
+}
+
+/// The registries that have a table which `darner setup` would not write now,
 /// because other settings have changed. The table may allow pulls of blocked images, accept
 /// untrusted certificates, or hide signatures.
 pub(crate) fn outdated(view: HostView<'_>) -> Vec<String> {
-    let text = view.host.text(FILE).unwrap_or_default();
-    let (Ok(parsed), Ok(settings)) = (text.parse::<Table>(), ContainersSettings::read(view)) else {
+    let Ok(settings) = ContainersSettings::read(view) else {
         return Vec::new();
     };
-    let ours = registries::of_file(&parsed, Path::new(FILE)).into_iter();
-    let ours = ours.filter(|_| text.starts_with(OURS));
+    let added = registries_conf::added(&view.host.text(FILE).unwrap_or_default());
+    let ours = registries::of_file(&added, Path::new(FILE)).into_iter();
+    let ours = ours.filter(|table| !table.mirrors.is_empty());
     let outdated = ours.filter(|table| {
-        let insecure = settings.insecure(&table.prefix);
+        let insecure = settings.registries.insecure(&table.prefix);
+        // A drop-in's table for the same registry replaces the mirror's.
+        if insecure.is_err_and(|it| it.prefix == table.prefix && it.file != table.file) {
+            return false;
+        }
         let lacks_signatures = |location: &str| match settings.is_signed(&table.prefix, location) {
             Ok(is_signed) => is_signed && !signatures::has_entry(view.host, location),
             Err(_) => true,
         };
-        !insecure.is_ok_and(|insecure| insecure == table.insecure)
+        settings.registries.has_old_format()
+            || !insecure.is_ok_and(|insecure| insecure == table.insecure)
             || table
                 .mirrors
                 .last()

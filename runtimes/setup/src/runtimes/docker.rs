@@ -23,10 +23,12 @@ use crate::host::{FileState, HostError, HostRoot, ProgramVersion};
 use crate::host_list::{host_of, root_of};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, FilePlan, HostView, PlanError, PlannedChange, RuntimePlan, TargetFile};
+pub(crate) use classic_store::unverified_entry;
 use host_files::HostFile;
 use settings::DockerSettings;
 pub(crate) use unpacking::{download_slots, unpacking_obstacle};
 
+mod classic_store;
 mod host_files;
 mod image_store;
 mod settings;
@@ -98,7 +100,7 @@ pub(crate) fn trusts_any_hub(host: &HostRoot, version: Option<&ProgramVersion>) 
 }
 
 /// True for an unknown version.
-fn reads_host_files(version: Option<&ProgramVersion>) -> bool {
+pub(crate) fn reads_host_files(version: Option<&ProgramVersion>) -> bool {
     version.is_none_or(|version| version.is_at_least(28, 0))
 }
 
@@ -153,10 +155,17 @@ pub(super) fn targets(
     let mut hub = hosts.iter().filter(|(name, _)| *name == HUB);
     let is_hub_checked = !reads_host_files(version) || hub.any(|(_, file)| file.names_hosts());
     let store = image_store::is_containerd_store(view.host).or(settings.has_containerd_store);
-    let has_key = names.contains(&HUB) && is_hub_checked && needs_key(version, store);
+    let wants_key = names.contains(&HUB) && is_hub_checked && needs_key(version, store);
 
     let mut targets = of_host_files(hosts);
-    targets.notes.extend(notes(has_key, options));
+    let key_url = wants_key.then(|| classic_store::mirror_url(view.host, &settings, options));
+    let key_url = key_url.transpose().unwrap_or_else(|warning| {
+        targets.warnings.push(warning);
+        targets.not_mirrored.push(HUB.to_owned());
+        None
+    });
+    let has_key = key_url.is_some();
+    targets.notes.extend(notes(has_key, version));
     // containerd's store is the default from Docker 29.
     if store.unwrap_or(version.is_some_and(|version| version.is_at_least(29, 0))) {
         targets.notes.push(PRIVATE_IMAGES.to_owned());
@@ -172,7 +181,10 @@ pub(super) fn targets(
             .filter(|_| reads_host_files(version) && store != Some(false)),
     );
     targets.notes.extend(skipped_mirrors(&settings, options));
-    if has_key {
+    if let Some(url) = key_url {
+        // The classic store looks for the CA in the directory of the address that it uses.
+        let ca = options.ca_in(&Path::new(host_files::DIRECTORY).join(host_of(&url)));
+        targets.files.extend(ca.filter(|_| url != options.mirror));
         let entries = match version {
             Some(version) if version.is_at_least(25, 0) && options.held_tags => DockerEntries::Both,
             Some(version) if version.is_at_least(25, 0) => DockerEntries::First,
@@ -184,7 +196,7 @@ pub(super) fn targets(
         // Last, because it must not apply without the hosts.toml.
         targets.files.push(TargetFile {
             path: PathBuf::from(FILE),
-            edit: Edit::DaemonJson(entries),
+            edit: Edit::DaemonJson(entries, url),
         });
     }
     if !targets.files.is_empty() {
@@ -242,7 +254,7 @@ fn skipped_mirrors(settings: &DockerSettings, options: &SetupOptions) -> Option<
     let others = settings
         .mirrors
         .iter()
-        .filter(|url| host_of(url) != options.address());
+        .filter(|url| !json::is_same_mirror(url, &options.mirror));
     let is_skipped = |root: &String| hub.endpoints.iter().all(|url| root_of(url, true) != *root);
     let skipped: Vec<_> = others
         .map(|url| root_of(url, false))
@@ -253,24 +265,16 @@ fn skipped_mirrors(settings: &DockerSettings, options: &SetupOptions) -> Option<
          `mirrors` in the [[upstream]] of {HUB}", skipped.join(", ")))
 }
 
-fn notes(has_key: bool, options: &SetupOptions) -> Vec<String> {
+fn notes(has_key: bool, version: Option<&ProgramVersion>) -> Vec<String> {
+    if !has_key {
+        return Vec::new();
+    }
     let mut notes = vec![
-        "`docker build` uses the mirror, too; with Docker 24 and earlier only after a restart of dockerd"
+        "with its classic image store Docker pulls only images of Docker Hub through the mirror"
             .to_owned(),
     ];
-    if has_key {
-        notes.push(
-            "with its own image store Docker pulls only images of Docker Hub through the mirror"
-                .to_owned(),
-        );
-    }
-    if has_key && options.ca.is_some() {
-        notes.push(
-            "with its own image store Docker accepts any certificate of a mirror on 127.0.0.0/8 and ::1, so \
-             TLS does not authenticate the mirror: do not log in to Docker Hub there unless you trust all \
-             programs of the host"
-                .to_owned(),
-        );
+    if version.is_some_and(|version| !version.is_at_least(25, 0)) {
+        notes.push("`docker build` uses the mirror only after a restart of dockerd".to_owned());
     }
     notes
 }

@@ -94,10 +94,14 @@ pub(super) fn targets(
             targets.notes.push(note);
             continue;
         }
-        targets.notes.extend(file.notes(&path, program));
+        if let Some(why) = file.advice_for_every(options) {
+            return Err(PlanError::Edit { path, why });
+        }
+        targets.notes.extend(file.notes(&path, program, options));
         targets.not_mirrored.extend(file.hidden());
-        if !file.missing.is_empty() {
-            let ca = options.ca_in(directory);
+        // The entries that an operator adds by hand need the CA too.
+        let ca = options.ca_in(directory).filter(|_| !file.has_own_ca);
+        if !file.missing.is_empty() || (ca.is_some() && file.has_entries_by_hand) {
             let ca_path = ca.as_ref().map(|target| target.path.clone());
             // The other file refers to it.
             targets.files.extend(ca);
@@ -135,6 +139,12 @@ struct RegistriesYaml {
     configures_every: bool,
     /// Registries that are left out, because a new entry would share their images with other nodes.
     unshared: Vec<String>,
+    /// Whether the entry for every registry lists an operator's endpoints, and not the mirror first.
+    has_others_for_every: bool,
+    /// Whether the operator's entries name the mirror, or have to.
+    has_entries_by_hand: bool,
+    /// Whether the operator has given the mirror TLS settings.
+    has_own_ca: bool,
 }
 
 impl RegistriesYaml {
@@ -149,6 +159,7 @@ impl RegistriesYaml {
         };
         let mut configured = yaml::configured(text)?;
         let configures_every = configured.iter().any(|name| name == yaml::EVERY);
+        let has_own_ca = configured.iter().any(|name| name == options.address());
         configured.retain(|name| name != options.address());
         let mut wanted: Vec<_> = options.names([yaml::EVERY].into_iter());
         if !options.only {
@@ -178,7 +189,13 @@ impl RegistriesYaml {
             (yaml::rewritten(text)?, yaml::with_credentials(text)?);
         rewritten.retain(is_of_others);
         with_credentials.retain(|name| configured.contains(name));
+        let has_others_for_every = missing.iter().any(|name| name == yaml::EVERY)
+            && !yaml::endpoints(text, yaml::EVERY)?.is_empty();
+        let is_by_hand = |name: &String| !bare.contains(name) && !rewritten.contains(name);
         Ok(Self {
+            has_others_for_every,
+            has_entries_by_hand: named.iter().any(is_by_hand),
+            has_own_ca,
             rewritten,
             with_credentials,
             others: named
@@ -218,6 +235,22 @@ impl RegistriesYaml {
         entries.collect()
     }
 
+    /// The mirror would go around the operator's endpoints, so that decision is the operator's.
+    fn advice_for_every(&self, options: &SetupOptions) -> Option<EditError> {
+        if !self.has_others_for_every {
+            return None;
+        }
+        let then = match options.ca {
+            Some(_) => "\nThen run this again, which adds the mirror's CA as its `ca_file`",
+            None => "",
+        };
+        Some(EditError::Shape(format!(
+            "it has an entry for \"*\" in mirrors already. Make those endpoints the mirror's registry caches, and add this \
+             before them by hand:\n- \"{}{FIRST}/v2\"{then}",
+            options.mirror
+        )))
+    }
+
     fn incompatibility(&self, path: &Path) -> Option<String> {
         let why = "has credentials or TLS settings for every registry (\"*\" in `configs`), which are lost for \
                    each registry that has a mirror";
@@ -230,7 +263,7 @@ impl RegistriesYaml {
         [self.others.as_slice(), &self.unshared].concat()
     }
 
-    fn notes(&self, path: &Path, program: &str) -> Vec<String> {
+    fn notes(&self, path: &Path, program: &str, options: &SetupOptions) -> Vec<String> {
         let path = path.display();
         let mut notes = Vec::new();
         let mut others = self.others.clone();
@@ -238,8 +271,9 @@ impl RegistriesYaml {
         if !others.is_empty() {
             notes.push(format!(
                 "registries with an entry of their own in {path} do not use the mirror: {}; \
-                 add it to their endpoints",
-                others.join(", ")
+                 add \"{}{FIRST}/v2\" before their endpoints",
+                others.join(", "),
+                options.mirror
             ));
         }
         if !self.rewritten.is_empty() {
@@ -283,7 +317,7 @@ fn program(directory: &Path) -> &str {
 /// Whether the registry inside k3s or RKE2 is enabled. Agents learn that from their server, and
 /// then have a hosts.toml for it. Before the first start, entries without endpoints show it: they have no other use.
 fn shares(host: &HostRoot, directory: &Path, registries: &str) -> bool {
-    let hosts = data_directory(host, directory).join("agent/etc/containerd/certs.d");
+    let hosts = generated_hosts_dir(host, directory);
     let files = host.list(&hosts).into_iter();
     let files: Vec<_> = files
         .filter_map(|name| host.text(hosts.join(name).join("hosts.toml")))
@@ -294,6 +328,21 @@ fn shares(host: &HostRoot, directory: &Path, registries: &str) -> bool {
             .iter()
             .any(|text| text.contains("/agent/server-ca.crt"))
         || (files.is_empty() && has_bare())
+}
+
+/// Where k3s or RKE2 writes hosts.toml files at each start.
+fn generated_hosts_dir(host: &HostRoot, directory: &Path) -> PathBuf {
+    data_directory(host, directory).join("agent/etc/containerd/certs.d")
+}
+
+pub(crate) fn generated_hosts_dirs(host: &HostRoot) -> [PathBuf; 2] {
+    DIRECTORIES.map(|directory| generated_hosts_dir(host, Path::new(directory)))
+}
+
+/// Whether k3s or RKE2 writes this file at its next start.
+pub(crate) fn generates(host: &HostRoot, file: &Path) -> bool {
+    let directories = generated_hosts_dirs(host);
+    directories.iter().any(|it| file.starts_with(it))
 }
 
 /// Later files override earlier ones, and flags override files.

@@ -57,15 +57,17 @@ async fn the_service_reads_the_store_that_has_the_images() {
 }
 
 #[tokio::test]
-async fn a_run_that_does_not_repeat_no_runtime_content_says_so() {
-    let sandbox = host(EXAMPLE, "/var/lib/rancher/k3s/agent/containerd");
-    for (runtime_content, warns) in [(true, false), (false, false), (true, true), (true, false)] {
+async fn a_journal_without_choices_shows_whether_the_runtimes_content_was_left_out() {
+    for runtime_content in [true, false] {
+        let sandbox = host(EXAMPLE, "/var/lib/rancher/k3s/agent/containerd");
         let options = SetupOptions {
             runtime_content,
             ..options(&[])
         };
-        let report = sandbox.set_up(&options).await.unwrap().to_string();
-        assert_eq!(report.contains("--no-runtime-content"), warns, "{report}");
+        sandbox.set_up(&options).await.unwrap();
+        let editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
+        let derived = crate::choices::from_files::derive(editor.view());
+        assert_eq!(derived.no_runtime_content, !runtime_content);
     }
 }
 
@@ -152,7 +154,7 @@ async fn fast_unpacking_includes_docker_on_request_and_warns_of_its_classic_stor
             for_docker
         );
         assert_eq!(
-            report.contains("classic image store"),
+            report.contains("Docker uses its classic image store"),
             for_docker && !has_containerd_store,
             "{report}"
         );

@@ -238,9 +238,9 @@ pub(super) const REFUSED: &[(&str, &str, &str)] = &[
     ),
     ("/etc/containers/registries.conf", "[[registry]", "TOML"),
     (
-        "/etc/containers/registries.conf.d/50-darner.conf",
-        "# by hand\n",
-        "not written by darner",
+        "/etc/containers/registries.conf",
+        "registry = [{ location = 'a.test' }]\n",
+        "cannot be edited safely",
     ),
     ("/etc/rancher/k3s/registries.yaml", "mirrors: [\n", "YAML"),
     (

@@ -9,7 +9,6 @@ use crate::plan::{Edit, OURS, TargetFile};
 
 const HUB: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
 const EVERY: &str = "/etc/containerd/certs.d/_default/hosts.toml";
-const DROP_IN: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 
 const THEIR_HOSTS: &str = "[host.\"https://registry-1.docker.io\"]\nca = \"/etc/ssl/proxy.pem\"\n";
 
@@ -61,13 +60,11 @@ async fn foreign_host_files_are_adopted_beside_the_default_one() {
     assert!(sandbox.read(HUB).contains(MIRROR) && sandbox.read(EVERY).contains(MIRROR));
     assert_eq!(unmirrored(&sandbox, &adopt, &names), ["quay.io"]);
 
-    // This remains until the teardown.
-    let again = json(&sandbox.set_up(&plain).await.unwrap());
-    assert_eq!(again["status"], "unchanged", "{again}");
-    assert_eq!(unmirrored(&sandbox, &plain, &names), ["quay.io"]);
+    sandbox.set_up(&plain).await.unwrap();
+    assert_eq!(sandbox.read(HUB), THEIR_HOSTS);
     let quay = SetupOptions {
-        only: false,
-        ..options(&["quay.io"])
+        registries: vec!["quay.io".parse().unwrap()],
+        ..adopt
     };
     sandbox.set_up(&quay).await.unwrap();
     assert_eq!(unmirrored(&sandbox, &quay, &names), [""; 0]);
@@ -89,8 +86,8 @@ async fn named_registry_is_added_to_the_defaults() {
         assert_eq!(sandbox.read(file).matches(MIRROR).count(), 2);
     }
     assert!(sandbox.read("/etc/docker/daemon.json").contains(MIRROR));
-    let drop_in: toml::Table = sandbox.read(DROP_IN).parse().unwrap();
-    let tables = drop_in["registry"].as_array().unwrap();
+    let added = added_tables(&sandbox);
+    let tables = added["registry"].as_array().unwrap();
     let mirrored = tables.iter().filter(|table| table.get("mirror").is_some());
     let names: Vec<_> = mirrored
         .map(|table| table["prefix"].as_str().unwrap())
@@ -135,8 +132,10 @@ async fn files_with_the_redirect_are_rewritten_and_restored() {
         findings.iter().any(|it| it.found.contains("/redirect"))
     };
     assert!(is_reported());
-    let report = sandbox.set_up(&options(&[])).await.unwrap().to_string();
-    assert!(!is_reported() && !report.contains("turns off"), "{report}");
+    let choices = sandbox.session(true).earlier_choices().unwrap();
+    let options = SetupOptions::of(choices, None);
+    sandbox.set_up(&options).await.unwrap();
+    assert!(!is_reported());
     for (file, entries) in [(HUB, 2), (EVERY, 1)] {
         let text = sandbox.read(file);
         assert!(

@@ -4,7 +4,6 @@ use super::fixtures::Files;
 use super::*;
 
 const MAIN: &str = "/etc/containers/registries.conf";
-const DROP_IN: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 const POLICY: &str = "/etc/containers/policy.json";
 const SIGSTORE: &str =
     r#"{"transports": {"docker": {"quay.io/team": [{"type": "sigstoreSigned"}]}}}"#;
@@ -32,22 +31,6 @@ const BLOCKED: &str = "[[registry]]\nlocation = 'docker.io'\nblocked = true";
 
 /// Files of a host, a registry, and the result for it.
 const SAMPLES: &[(Files, &str, Outcome)] = &[
-    // The old format of the file.
-    (
-        &[(MAIN, "[registries.block]\nregistries = ['docker.io/']")],
-        "docker.io",
-        LeftAlone("blocked"),
-    ),
-    (
-        &[(MAIN, "[registries.block]\nregistries = ['docker.io']")],
-        "quay.io",
-        SECURE,
-    ),
-    (
-        &[(MAIN, "[registries.insecure]\nregistries = ['reg.test']")],
-        "reg.test",
-        INSECURE,
-    ),
     // Patterns.
     (
         &[(MAIN, "[[registry]]\nprefix = '*.test'\nblocked = true")],
@@ -159,7 +142,7 @@ const SAMPLES: &[(Files, &str, Outcome)] = &[
             ),
         ],
         "docker.io",
-        SECURE,
+        LeftAlone("10.conf"),
     ),
     (
         &[(
@@ -168,6 +151,15 @@ const SAMPLES: &[(Files, &str, Outcome)] = &[
         )],
         "docker.io",
         LeftAlone("99.conf"),
+    ),
+    // Programs refuse a file whose tables for one location differ in `insecure`.
+    (
+        &[(
+            MAIN,
+            "[[registry]]\nprefix = 'a.test'\nlocation = 'b.test'\ninsecure = true",
+        )],
+        "b.test",
+        LeftAlone("a.test"),
     ),
     // Podman 6.
     (&[(VENDOR, BLOCKED)], "docker.io", LeftAlone("blocked")),
@@ -201,20 +193,16 @@ const SAMPLES: &[(Files, &str, Outcome)] = &[
         "docker.io",
         LeftAlone("rootless"),
     ),
-    // The settings of one user do not apply to others.
+    // A user's own file hides the mirror's tables, and a user's drop-in overrides them.
+    (&[PASSWD, (OF_USER, BLOCKED)], "docker.io", SECURE),
     (
         &[
             PASSWD,
             (
-                OF_USER,
-                "[[registry]]\nlocation = 'docker.io'\ninsecure = true",
+                "/home/u/.config/containers/registries.conf.d/a.conf",
+                BLOCKED,
             ),
         ],
-        "docker.io",
-        LeftAlone("/home/u"),
-    ),
-    (
-        &[PASSWD, (OF_USER, BLOCKED)],
         "docker.io",
         LeftAlone("/home/u"),
     ),
@@ -271,8 +259,8 @@ const SAMPLES: &[(Files, &str, Outcome)] = &[
 ];
 
 fn outcome(sandbox: &Sandbox, registry: &str) -> Option<Outcome> {
-    let drop_in: toml::Table = sandbox.host().text(DROP_IN)?.parse().unwrap();
-    let tables = drop_in["registry"].as_array().unwrap();
+    let added = added_tables(sandbox);
+    let tables = added.get("registry")?.as_array().unwrap();
     let table = tables
         .iter()
         .find(|table| table["prefix"].as_str() == Some(registry))?;
@@ -324,19 +312,32 @@ async fn next_run_removes_a_table_that_overrides_host_settings() {
     let sandbox = Sandbox::new(&[("/usr/bin/podman", ""), (MAIN, "")]);
     sandbox.set_up(&options(&[])).await.unwrap();
     assert!(outdated(&sandbox).is_empty());
-    // As if an earlier version had ignored it.
-    let later = "[registries.block]\nregistries = ['quay.io']\n[registries.insecure]\nregistries = ['gcr.io']\n";
-    sandbox.write(MAIN, later);
-    let found = outdated(&sandbox);
-    assert_eq!(
-        found,
-        ["quay.io", "gcr.io", "quay.io:443", "gcr.io:443"],
-        "{found:?}"
-    );
+    let later = "[[registry]]\nlocation = 'quay.io'\nblocked = true\n[[registry]]\nlocation = 'gcr.io'\ninsecure = true\n";
+    sandbox.write(MAIN, &(sandbox.read(MAIN) + later));
+    assert_eq!(outdated(&sandbox), ["quay.io", "gcr.io"]);
     sandbox.set_up(&options(&[])).await.unwrap();
     assert_eq!(outcome(&sandbox, "quay.io"), None);
     assert_eq!(outcome(&sandbox, "gcr.io"), Some(INSECURE));
     assert!(outdated(&sandbox).is_empty());
+    sandbox.tear_down().unwrap();
+    assert_eq!(sandbox.read(MAIN), later);
+}
+
+#[tokio::test]
+async fn a_file_of_the_old_format_is_left_as_it_is() {
+    let old = "[registries.block]\nregistries = ['docker.io']\n";
+    let sandbox = Sandbox::new(&[(MAIN, old)]);
+    let report = sandbox.set_up(&options(&[])).await.unwrap().to_string();
+    assert!(report.contains("has the old format"), "{report}");
+    assert_eq!(sandbox.read(MAIN), old);
+}
+
+#[tokio::test]
+async fn a_new_file_repeats_the_vendors_file_that_it_hides() {
+    let search = "unqualified-search-registries = ['quay.io']\n";
+    let sandbox = Sandbox::new(&[(VENDOR, search), ("/usr/bin/podman", "")]);
+    sandbox.set_up(&options(&[])).await.unwrap();
+    assert!(sandbox.read(MAIN).starts_with(search));
 }
 
 /// The findings of `darner doctor`.

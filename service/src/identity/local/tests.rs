@@ -50,7 +50,7 @@ async fn clients_that_trust_the_authority_accept_the_mirror_for_this_machine_onl
     let directory = tempfile::tempdir().unwrap();
     let tls_directory = directory.path().join("registry-tls");
     let local = LocalTlsServer::open(&tls_directory, LOOPBACK).unwrap();
-    for name in ["127.0.0.1", "::1", "localhost"] {
+    for name in ["127.0.0.1", "::1", "localhost", "0.0.0.0"] {
         assert!(accepts(&local, &tls_directory, name).await, "{name}");
     }
     for name in ["127.0.0.2", "registry.example", "10.0.0.1"] {
@@ -148,4 +148,20 @@ fn an_authority_for_other_addresses_is_refused() {
     LocalTlsServer::open(path, LOOPBACK).unwrap();
     let refused = LocalTlsServer::open(path, "192.0.2.8".parse().unwrap()).unwrap_err();
     assert!(matches!(refused, LocalError::Elsewhere { .. }), "{refused}");
+}
+
+#[tokio::test]
+async fn a_stored_authority_without_the_unspecified_address_stays_good_for_loopback() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut params = authority(&addresses(LOOPBACK));
+    let constraints = params.name_constraints.as_mut().unwrap();
+    constraints.permitted_subtrees.pop();
+    let (_, text) = make(params, crate::identity::new_key().unwrap()).unwrap();
+    fs::write(directory.path().join(KEY), &text).unwrap();
+
+    let local = LocalTlsServer::open(directory.path(), LOOPBACK).unwrap();
+    assert!(text.ends_with(local.authority()));
+    assert!(!permits_unspecified_address(local.authority()));
+    assert!(accepts(&local, directory.path(), "127.0.0.1").await);
+    assert!(!accepts(&local, directory.path(), "0.0.0.0").await);
 }

@@ -88,7 +88,7 @@ pub(crate) fn in_effect(
 }
 
 /// Converts `HOST_PORT_` to `HOST:PORT`.
-fn with_port(directory: &str) -> String {
+pub(crate) fn with_port(directory: &str) -> String {
     match directory
         .strip_suffix('_')
         .and_then(|name| name.rsplit_once('_'))

@@ -21,12 +21,12 @@ use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 
 use super::host_directories::{HostsRoot, RegistryDirectory, in_effect};
+use crate::ca_file::CA_FILE;
 use crate::edit::hosts::{self, AddedTables, HostFields};
-use crate::file_kind::FileKind;
 use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
 use crate::mirror_entries::DIGESTS;
 use crate::options::{Adoption, SetupOptions};
-use crate::plan::{CA_FILE, Edit, HostView, OURS, TargetFile};
+use crate::plan::{Edit, HostView, OURS, TargetFile};
 use crate::step::partial;
 
 /// How k3s and RKE2 begin their hosts.toml files, which they write again at each start.
@@ -72,13 +72,14 @@ impl HostFilePlan {
 
 impl HostFilePlanner<'_> {
     pub(crate) fn plan(&self) -> HostFilePlan {
-        let root = HostsRoot::new(self.view.host, self.hosts_dir);
         let later = self.later.iter().map(HostsRoot::directories);
-        let theirs = in_effect(
-            [foreign(self.view, self.hosts_dir)]
-                .into_iter()
-                .chain(later),
-        );
+        self.plan_repeating(&in_effect(later))
+    }
+
+    /// `hidden` are the registries' directories that the runtime would use without the written directory.
+    pub(super) fn plan_repeating(&self, hidden: &[RegistryDirectory]) -> HostFilePlan {
+        let root = HostsRoot::new(self.view.host, self.hosts_dir);
+        let theirs = in_effect([foreign(self.view, self.hosts_dir), hidden.to_vec()]);
         let named = self.options.registries.iter().map(|name| name.as_str());
         let registries: Vec<_> = if self.options.only {
             named.collect()
@@ -232,8 +233,7 @@ impl HostFilePlanner<'_> {
         if hosts::names(&theirs, mirror) == Ok(true) {
             return Ok(Edit::Hosts(AddedTables::default()));
         }
-        let was_adopted = entry.is_some_and(|entry| entry.kind == FileKind::Hosts)
-            || hosts::names(&text, mirror) == Ok(true);
+        let was_adopted = hosts::names(&text, mirror) == Ok(true);
         if !may_adopt(&theirs) && !was_adopted {
             return Err(Obstacle::Foreign);
         }

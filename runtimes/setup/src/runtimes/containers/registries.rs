@@ -1,7 +1,7 @@
 //! The `registries.conf` files of containers/image: which of them a user's programs read, and which
 //! table applies to a registry.
 //!
-//! Up to Podman 5, a user's own `registries.conf` hides the system's drop-ins, and so bypasses the mirror.
+//! A user's own `registries.conf` hides the system's, and so bypasses the mirror.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,13 @@ const VENDOR: &str = "/usr/share/containers";
 const MAIN: &str = "registries.conf";
 const DROP_INS: &str = "registries.conf.d";
 
-/// A `[[registry]]` table, or an entry of the older file format.
+/// A `[[registry]]` table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RegistryTable {
     pub(super) file: PathBuf,
     /// A registry, a repository, or `*.example.com` for all subdomains.
     pub(super) prefix: String,
+    location: String,
     pub(super) blocked: bool,
     /// Whether plain HTTP and untrusted certificates are accepted.
     pub(super) insecure: bool,
@@ -37,9 +38,11 @@ pub(super) struct RegistryTable {
 #[derive(Debug)]
 pub(super) struct RegistryTables {
     tables: BTreeMap<PathBuf, Vec<RegistryTable>>,
-    /// The lists of files that programs of any user read, in order. They include darner's file even
+    /// The lists of files that programs of any user read, in order. They include [`FILE`] even
     /// before it exists.
     orders: BTreeSet<Vec<PathBuf>>,
+    /// The text of [`FILE`]. A new file hides the vendor's, and so begins with that text.
+    main_text: String,
 }
 
 impl RegistryTable {
@@ -48,6 +51,7 @@ impl RegistryTable {
         Self {
             file: PathBuf::from(FILE),
             prefix: name.to_owned(),
+            location: name.to_owned(),
             blocked: false,
             insecure,
             mirrors: Vec::new(),
@@ -80,6 +84,7 @@ impl RegistryTable {
         Self {
             file: file.to_owned(),
             prefix: prefix.to_owned(),
+            location: location.to_owned(),
             blocked: is_true("blocked"),
             insecure: is_true("insecure"),
             mirrors: mirrors.collect(),
@@ -91,16 +96,16 @@ impl RegistryTable {
 impl RegistryTables {
     pub(super) fn read(view: HostView<'_>, users: &[HostUser]) -> Result<Self, PlanError> {
         let orders = orders(view.host, users);
-        let mut paths: BTreeSet<_> = orders.iter().flatten().cloned().collect();
-        // Without an entry in the journal, the file was written by hand and applies like the
-        // others.
-        if view.journal.files.contains_key(Path::new(FILE)) {
-            paths.remove(Path::new(FILE));
-        }
+        let paths: BTreeSet<_> = orders.iter().flatten().cloned().collect();
+        let of_vendor = || view.host.text(Path::new(VENDOR).join(MAIN));
+        let main_text = view.base_text(Path::new(FILE))?.or_else(of_vendor);
+        let main_text = main_text.unwrap_or_default();
         let mut tables = BTreeMap::new();
         for path in paths {
             let is_of_user = ![SYSTEM, VENDOR].iter().any(|base| path.starts_with(base));
-            let text = if is_of_user {
+            let text = if path == Path::new(FILE) {
+                Some(main_text.clone())
+            } else if is_of_user {
                 view.host.text(&path)
             } else {
                 view.base_text(&path)?
@@ -116,7 +121,25 @@ impl RegistryTables {
             };
             tables.insert(path, found);
         }
-        Ok(Self { tables, orders })
+        Ok(Self {
+            tables,
+            orders,
+            main_text,
+        })
+    }
+
+    pub(super) fn main_text(&self) -> &str {
+        &self.main_text
+    }
+
+    /// Whether [`FILE`] has the first format, which must not be mixed with `[[registry]]` tables.
+    pub(super) fn has_old_format(&self) -> bool {
+        let parsed = self.main_text.parse();
+        parsed.is_ok_and(|it| get(&it, "registries").is_some())
+    }
+
+    pub(super) fn has_prefix(&self, prefix: &str) -> bool {
+        self.tables.values().flatten().any(|it| it.prefix == prefix)
     }
 
     /// Whether a new table for a registry has to set `insecure`, so that only the mirror is added.
@@ -133,7 +156,12 @@ impl RegistryTables {
                 return Err(theirs);
             }
         }
-        Ok(insecure)
+        // Programs refuse a file whose tables for one location differ in these keys.
+        let conflicts = |it: &&RegistryTable| {
+            it.location == registry && (it.blocked || it.insecure != insecure)
+        };
+        let mut beside = self.tables.get(Path::new(FILE)).into_iter().flatten();
+        beside.find(conflicts).map_or(Ok(insecure), Err)
     }
 
     /// Whether the tables in force name this mirror for the registry.
@@ -147,7 +175,7 @@ impl RegistryTables {
         })
     }
 
-    /// Files of users that keep their programs from reading darner's file.
+    /// Files of users that keep their programs from reading [`FILE`].
     pub(super) fn hiding(&self) -> Vec<&Path> {
         let orders = self.orders.iter();
         let without = orders.filter(|order| !has_ours(order));
@@ -164,8 +192,8 @@ impl RegistryTables {
             .all(|order| self.in_force(order, registry, None).is_some_and(&predicate))
     }
 
-    /// The table that applies to a registry for programs that read these files, with `new` in
-    /// darner's file.
+    /// The table that applies to a registry for programs that read these files, with `new` as the first
+    /// of [`FILE`].
     fn in_force<'a>(
         &'a self,
         order: &[PathBuf],
@@ -174,12 +202,10 @@ impl RegistryTables {
     ) -> Option<&'a RegistryTable> {
         let mut merged = BTreeMap::new();
         for path in order {
-            let tables = match new {
-                Some(new) if path == Path::new(FILE) => std::slice::from_ref(new),
-                _ => self.tables.get(path).map_or(&[][..], Vec::as_slice),
-            };
+            let new = new.filter(|_| path == Path::new(FILE));
+            let theirs = self.tables.get(path).into_iter().flatten();
             // For one prefix, the last file takes precedence, and in it the first table.
-            let tables = tables.iter().rev();
+            let tables = new.into_iter().chain(theirs).rev();
             merged.extend(tables.map(|table| (table.prefix.as_str(), table)));
         }
         let applying = merged
@@ -194,23 +220,10 @@ fn has_ours(order: &[PathBuf]) -> bool {
     order.iter().any(|path| path == Path::new(FILE))
 }
 
-/// Reads both formats of the file.
 pub(super) fn of_file(parsed: &Table, path: &Path) -> Vec<RegistryTable> {
-    let mut found: Vec<_> = tables(parsed, "registry")
+    tables(parsed, "registry")
         .map(|table| RegistryTable::read(table, path))
-        .collect();
-    let older = get(parsed, "registries").and_then(Value::as_table);
-    for (section, blocked) in [("block", true), ("insecure", false)] {
-        let section = older.and_then(|older| get(older, section)?.as_table());
-        let names = section.and_then(|section| get(section, "registries")?.as_array());
-        let names = names.into_iter().flatten().filter_map(Value::as_str);
-        found.extend(names.map(|name| RegistryTable {
-            file: path.to_owned(),
-            blocked,
-            ..RegistryTable::plain(name.trim_end_matches('/'), !blocked)
-        }));
-    }
-    found
+        .collect()
 }
 
 /// The files that any program reads.
@@ -250,7 +263,6 @@ fn order(host: &HostRoot, user: &HostUser) -> Vec<PathBuf> {
     const ROOTLESS: &str = "registries.rootless.conf.d";
     let system = [SYSTEM, VENDOR].map(Path::new);
     let own = user.settings.as_deref();
-    let mut mains = own.into_iter().chain(system).map(|base| base.join(MAIN));
     let mut names = match user.id.as_str() {
         "0" => vec!["registries.rootful.conf.d".to_owned()],
         id => vec![format!("{ROOTLESS}/{id}"), ROOTLESS.to_owned()],
@@ -272,22 +284,18 @@ fn order(host: &HostRoot, user: &HostUser) -> Vec<PathBuf> {
     {
         drop_ins.insert(path.file_name().map(ToOwned::to_owned), path);
     }
-    let main = mains.find(|main| host.exists(main));
-    main.into_iter().chain(drop_ins.into_values()).collect()
+    let main = own.map(|own| own.join(MAIN)).filter(|it| host.exists(it));
+    let main = main.unwrap_or_else(|| PathBuf::from(FILE));
+    [main].into_iter().chain(drop_ins.into_values()).collect()
 }
 
-/// The drop-ins in a directory, including darner's even before it exists.
+/// The drop-ins in a directory.
 fn conf_files(host: &HostRoot, directory: &Path) -> BTreeSet<PathBuf> {
     let names = host
         .list(directory)
         .into_iter()
         .filter(|name| name.ends_with(".conf"));
-    let mut files: BTreeSet<_> = names.map(|name| directory.join(name)).collect();
-    let ours = Path::new(FILE);
-    if ours.parent() == Some(directory) {
-        files.insert(ours.to_owned());
-    }
-    files
+    names.map(|name| directory.join(name)).collect()
 }
 
 fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> {

@@ -11,7 +11,6 @@ use super::HUB;
 use super::settings::DockerSettings;
 use crate::edit::hosts::{self, AddedTables, HostFields};
 use crate::edit::json;
-use crate::file_kind::FileKind;
 use crate::host::HostRoot;
 use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle, host_of, own_host};
 use crate::mirror_entries::FIRST;
@@ -86,8 +85,6 @@ pub(super) fn plan(
         path: path.clone(),
         why,
     })?;
-    let entry = view.journal.files.get(&path);
-    let was_adopted = entry.is_some_and(|entry| entry.kind == FileKind::Hosts);
     let registry = if directory.ends_with(DEFAULT_DIRECTORY) {
         DEFAULT_DIRECTORY
     } else {
@@ -96,7 +93,7 @@ pub(super) fn plan(
     let beside = HostList::of_certificates(&view.host.list(&directory));
     let admitted = match HostList::parse(&theirs) {
         _ if has_mirror => return Ok(HostFile::HasMirror),
-        _ if options.adopt != Adoption::All && !was_adopted => Err(Obstacle::Foreign),
+        _ if options.adopt != Adoption::All => Err(Obstacle::Foreign),
         Ok(list) => list
             .admits_mirror(registry, &beside, &options.upstreams)
             .map(|()| list),

@@ -4,6 +4,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::journal::{JournalDirectory, SetupJournal};
+use crate::tests::{SECURED, ca};
 
 const MIRROR: &str = "http://127.0.0.1:7420";
 const HUB_FILE: &str = "/etc/docker/certs.d/docker.io/hosts.toml";
@@ -29,17 +30,9 @@ fn options(registries: &[&str]) -> SetupOptions {
             .iter()
             .map(|name| name.parse().unwrap())
             .collect(),
-        only: false,
-        same_for_all: Vec::new(),
         wants_plain_http: true,
-        is_ca_from_outside: false,
-        adopt: crate::Adoption::None,
-        held_tags: false,
-        upstreams: Vec::new(),
-        discard_unpacked_layers: false,
         runtime_content: true,
-        fast_unpack: false,
-        fast_unpack_for_docker: false,
+        ..SetupOptions::default()
     }
 }
 
@@ -272,8 +265,57 @@ fn only_versions_that_accept_a_path_get_the_first_entry_in_registry_mirrors() {
         };
         let targets = planned(&host, version, &options);
         let edit = &targets.files.last().unwrap().edit;
-        assert_eq!(edit, &Edit::DaemonJson(entries), "{version}");
+        assert_eq!(
+            edit,
+            &Edit::DaemonJson(entries, MIRROR.to_owned()),
+            "{version}"
+        );
         let has_note = targets.notes.iter().any(|it| it == ONLY_PLAIN_ADDRESS);
         assert_eq!(has_note, entries == DockerEntries::Plain, "{version}");
+    }
+}
+
+#[test]
+fn the_classic_store_gets_the_mirror_only_where_it_verifies_it() {
+    const OTHER_CA: &str = include_str!("../../../../../cli/tests/cli/doctor/nobody.pem");
+    let proxy = |no_proxy| {
+        format!(r#"{{"proxies": {{"https-proxy": "http://p:1", "no-proxy": "{no_proxy}"}}}}"#)
+    };
+    let (proxied, exempt) = (proxy("127.0.0.1"), proxy("0.0.0.0"));
+    let all_insecure = r#"{"insecure-registries": ["0.0.0.0/0"]}"#;
+    let (local, remote) = ("https://0.0.0.0:7420", "https://10.0.0.1:7420");
+    for (settings, mirror, authority, expected) in [
+        ("{}", SECURED, Some(ca()), Ok(local)),
+        (&exempt, SECURED, Some(ca()), Ok(local)),
+        ("{}", remote, Some(OTHER_CA), Ok(remote)),
+        ("{}", MIRROR, None, Err("no TLS")),
+        ("{}", SECURED, Some(OTHER_CA), Err("registry-tls")),
+        ("{}", "https://127.0.0.2:7420", Some(ca()), Err("loopback")),
+        (
+            all_insecure,
+            SECURED,
+            Some(ca()),
+            Err("insecure-registries"),
+        ),
+        (&proxied, SECURED, Some(ca()), Err("NO_PROXY")),
+    ] {
+        let (_root, host) = host(&[(FILE, settings)]);
+        let options = SetupOptions {
+            ca: authority.map(str::to_owned),
+            ..SetupOptions::new(mirror)
+        };
+        let targets = planned(&host, "26.1.5", &options);
+        match expected {
+            Ok(url) => {
+                let edit = Edit::DaemonJson(DockerEntries::First, url.to_owned());
+                assert_eq!(targets.files.last().unwrap().edit, edit);
+                let copy = format!("/etc/docker/certs.d/{}/darner-ca.crt", host_of(url));
+                assert!(has(&targets, &copy) && targets.warnings.is_empty(), "{url}");
+            }
+            Err(why) => {
+                assert!(!has(&targets, FILE), "{settings} {mirror}");
+                assert!(targets.warnings[0].contains(why), "{:?}", targets.warnings);
+            }
+        }
     }
 }
