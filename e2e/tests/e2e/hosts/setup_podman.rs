@@ -223,11 +223,20 @@ fn a_block_that_is_added_after_setup_stops_the_pull() {
             }
             Ok(())
         };
-        for file in [&main, &drop_in] {
+        let (exact, host) = (
+            format!("location = '{open}'"),
+            format!("location = '{OPEN}'"),
+        );
+        for (file, name) in [
+            (&main, "prefix = '*.test'"),
+            (&main, &host),
+            (&main, &exact),
+            (&drop_in, &exact),
+        ] {
             fs::write(&main, "")?;
             set_up().await?;
             pulls(false).await?;
-            let block = format!("[[registry]]\nlocation = '{open}'\nblocked = true\n");
+            let block = format!("[[registry]]\n{name}\nblocked = true\n");
             fs::write(file, fs::read_to_string(file).unwrap_or_default() + &block)?;
             pulls(true).await?;
             set_up().await?;

@@ -202,10 +202,11 @@ fn tables(view: HostView<'_>, mirror: &str) -> FallbackCheck {
             }
             if is_mirrored && table.get("blocked").and_then(Value::as_bool) == Some(true) {
                 let subject = format!("{} in {}", name, path.display());
-                let found = "is `blocked`, so it is pulled neither from the registry nor from a \
-                             mirror";
+                let found = "is `blocked`, but its table still names the mirror, from which its images can be pulled";
                 checked.broken.push(
-                    Finding::failure("fall-back", subject, found).fix("remove `blocked` there"),
+                    Finding::failure("fall-back", subject, found).fix(
+                        "`darner setup` again; in a table that you wrote, remove the mirror or `blocked`",
+                    ),
                 );
             }
         }
@@ -215,6 +216,13 @@ fn tables(view: HostView<'_>, mirror: &str) -> FallbackCheck {
         checked.broken.push(
             Finding::warning("registries.conf", path.display().to_string(), found)
                 .fix("`darner setup` again"),
+        );
+    }
+    if let Some(key) = containers::misplaced_key(view) {
+        let found = format!("has `{key}` below the mirror's tables, where it has no effect");
+        checked.broken.push(
+            Finding::failure("registries.conf", containers::FILE, found)
+                .fix("`darner setup` again, which moves the tables below it"),
         );
     }
     let outdated = containers::outdated(view);

@@ -10,6 +10,7 @@ use darner_service::telemetry::with_causes;
 
 use super::Finding;
 use super::{fallback, hidden_files, proxies};
+use crate::authority;
 use crate::bypass::why_node_bypasses;
 use crate::ca_file::CA_FILE;
 use crate::file_kind::FileKind;
@@ -118,12 +119,21 @@ fn check_runtime(
         check_written_files(view, &entries, mirror, &subject)
     };
     findings.extend(check_effective(view, runtime, found.version()));
-    if is_set_up {
-        findings.extend(repeat_warnings(view, runtime, options, &entries));
+    let repeated = with_written_authority(view, options, &entries);
+    if let Ok(Some(next)) = runtime.find(view, &repeated) {
+        findings.extend(check_nerdctl(view, &next, &repeated.mirror));
+        // Until the next run, Docker's classic store goes on using its entry, which has a finding of its own.
+        let is_in_use = runtime == RuntimeFamily::Docker
+            && docker::unverified_entry(view.host, mirror).is_some();
+        let warnings = next
+            .warnings
+            .into_iter()
+            .filter(|_| is_set_up && !is_in_use);
+        findings
+            .extend(warnings.map(|text| Finding::warning("runtime", runtime.to_string(), text)));
     }
     findings.extend(hidden_files::run_checks(view, runtime));
     findings.extend(check_logins(view, &found, options));
-    findings.extend(check_nerdctl(view, &found));
     let notes = found.notes.iter();
     findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));
     let named = entries.iter().map(|(_, entry)| entry.mirror.as_str());
@@ -144,26 +154,21 @@ fn check_runtime(
     findings
 }
 
-/// The warnings that `darner setup` would print with the CA that the runtime has now.
-fn repeat_warnings(
+/// The options of another `darner setup` that finds the CA which the runtime has now.
+fn with_written_authority(
     view: HostView<'_>,
-    runtime: RuntimeFamily,
     options: &SetupOptions,
     entries: &[(&PathBuf, &JournalEntry)],
-) -> Vec<Finding> {
+) -> SetupOptions {
     let mut copies = entries.iter().filter(|(path, _)| path.ends_with(CA_FILE));
-    let options = match copies.find_map(|(path, _)| view.host.text(path)) {
+    let read = |path| authority::read(Some(&view.host.resolve(path)), view.host).ok();
+    match copies.find_map(|(path, _)| read(path)) {
         Some(ca) => SetupOptions {
             ca: Some(ca),
             ..secured(options)
         },
         None => options.clone(),
-    };
-    let found = runtime.find(view, &options).ok().flatten();
-    let warnings = found.into_iter().flat_map(|it| it.warnings);
-    warnings
-        .map(|text| Finding::warning("runtime", runtime.to_string(), text))
-        .collect()
+    }
 }
 
 /// Settings because of which the runtime does not read what was written for it, or does not start.
@@ -228,6 +233,10 @@ fn check_manual_setup(
         let found = format!("knows the mirror for {registries}, set up by hand");
         return Finding::ok("runtime", subject, found);
     }
+    if found.targets.is_empty() && found.not_mirrored.iter().any(|it| it == "docker.io") {
+        return Finding::warning("runtime", subject, "does not pull through the mirror")
+            .fix("`darner setup --dry-run` says why");
+    }
     let by_hand = || {
         Finding::ok(
             "runtime",
@@ -269,15 +278,19 @@ fn changes_settings(plan: &FilePlan) -> bool {
     paths.any(|path| !path.starts_with(nerdctl::ROOT))
 }
 
-fn check_nerdctl(view: HostView<'_>, found: &FoundRuntime) -> Option<Finding> {
-    let mut planned = found.targets.iter().map(|it| &it.path);
-    let config = planned.rfind(|path| path.starts_with(nerdctl::ROOT))?;
+/// `found` has the files that `darner setup` would write now.
+fn check_nerdctl(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Option<Finding> {
     view.host.program("nerdctl")?;
-    let text = if view.journal.files.contains_key(config) {
-        let hidden = nerdctl::hidden_directory(view)?;
-        format!("does not see {}, which was added later", hidden.display())
+    let plan = view
+        .plan(found.runtime.name(), &found.targets, mirror)
+        .ok()?;
+    let mut changes = plan.changes.iter();
+    changes.find(|it| it.path.starts_with(nerdctl::ROOT))?;
+    let mut files = view.journal.files.keys();
+    let text = if files.any(|path| path.starts_with(nerdctl::ROOT)) {
+        "reads copies of your hosts.toml files and certificates, which have changed since"
     } else {
-        "reads containerd's hosts.toml files, at which the mirror may give it a virtual repository's public image".to_owned()
+        "reads containerd's hosts.toml files, at which the mirror may give it a virtual repository's public image"
     };
     Some(Finding::warning("runtime", "nerdctl", text).fix("`darner setup containerd`"))
 }

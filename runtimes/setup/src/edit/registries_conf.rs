@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use super::{BEGIN, EditError, block, insert_line, marked_lines, without_blocks};
+use super::{BEGIN, END, EditError, block, insert_line, marked_lines, without_blocks};
 
 /// Puts `tables` before the file's own, since of two tables for one prefix the first applies.
 pub(crate) fn add(text: &str, tables: &str) -> Result<String, EditError> {
@@ -23,6 +23,18 @@ pub(crate) fn add(text: &str, tables: &str) -> Result<String, EditError> {
 /// The tables that [`add`] added, as they are now.
 pub(crate) fn added(text: &str) -> Table {
     marked_lines(text).parse().unwrap_or_default()
+}
+
+/// The keys between those tables and the next one.
+pub(crate) fn keys_after_block(text: &str) -> Vec<String> {
+    let after = text.split_once(END).map_or("", |(_, after)| after);
+    let lines = after.split_inclusive('\n');
+    let keys = String::from_iter(lines.take_while(|it| !it.trim_start().starts_with('[')));
+    parse(&keys)
+        .unwrap_or_default()
+        .into_iter()
+        .map(|(key, _)| key)
+        .collect()
 }
 
 /// Removes what [`add`] added; `None` if nothing else is left. An operator may have blocked a registry in one of those tables, and

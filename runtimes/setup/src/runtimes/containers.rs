@@ -6,10 +6,11 @@
 //! holds for all users of the host.
 //!
 //! A drop-in would also override a block that an operator adds later. In the main file, a later block in any drop-in wins, and one in
-//! the same file makes these programs refuse the file until the next `darner setup`. Only a block of a whole domain, such as `*.io`,
-//! loses to the longer name; `darner doctor` reports that.
+//! the same file makes these programs refuse the file until the next `darner setup`. Only a drop-in's block of a whole domain, such as
+//! `*.io`, loses to the longer name; `darner doctor` reports that.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use darner_proto::name::RegistryName;
@@ -17,6 +18,7 @@ use darner_service::config::KNOWN;
 
 use crate::edit::registries_conf;
 use crate::host::HostRoot;
+use crate::host_list::url_of;
 use crate::mirror_entries::{DIGESTS_ELEMENT, FIRST_ELEMENT};
 use crate::options::SetupOptions;
 use crate::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
@@ -38,8 +40,12 @@ pub(crate) const CERTIFICATES: &str = "/etc/containers/certs.d";
 const HTTPS: u16 = 443;
 const PORTS: &str = "\n# These allow pulls of images named with the port. Without them, containers/image would request an\n\
     # invalid name from the mirror.\n";
+const GUARDS: &str = "\n# These match no image. The tables above would override a block of a whole domain or host in this file, so\n\
+    # these conflict with it, and stop all pulls instead.\n";
+/// No image has this name.
+const NO_REGISTRY: &str = "darner.invalid";
 const ADVICE: &str = "# Run `darner setup` again after you add a table for one of these registries, such as a block.\n";
-const LAST_ADVICE: &str = "# Keys such as unqualified-search-registries belong above all tables.\n";
+const LAST_ADVICE: &str = "# Keys such as unqualified-search-registries have no effect below. Put them above all tables.\n";
 
 /// A user of the host, whose programs may read settings in the home directory.
 #[derive(Debug)]
@@ -220,7 +226,25 @@ impl ContainersSettings {
             text.push_str(PORTS);
             text.push_str(ported.trim_start());
         }
-        text + LAST_ADVICE
+        text + &self.guards(new) + LAST_ADVICE
+    }
+
+    /// Programs refuse a file whose tables for one location differ in `blocked`, whatever their prefixes are.
+    fn guards(&self, new: &[(&str, bool)]) -> String {
+        let wider: BTreeSet<_> = new.iter().flat_map(|(name, _)| wider_names(name)).collect();
+        let guards = wider.iter().filter_map(|name| {
+            let theirs = self.registries.in_main_file(name);
+            let is_covered = new.iter().any(|(other, _)| other == name);
+            if is_covered || theirs.is_some_and(|it| it.blocked) {
+                return None;
+            }
+            let insecure = theirs.is_some_and(|it| it.insecure);
+            Some(table(NO_REGISTRY, name, insecure))
+        });
+        match String::from_iter(guards).trim_start() {
+            "" => String::new(),
+            guards => format!("{GUARDS}{guards}"),
+        }
     }
 }
 
@@ -253,6 +277,18 @@ impl Obstacle<'_> {
             )
         }
     }
+}
+
+/// The shorter prefixes that apply to a registry too: its host, and a pattern for each of its domains.
+fn wider_names(registry: &str) -> Vec<String> {
+    let Some(host) = url_of(registry).and_then(|url| url.host_str().map(str::to_owned)) else {
+        return Vec::new();
+    };
+    let is_address = host.parse::<IpAddr>().is_ok();
+    let dots = host.match_indices('.').filter(|_| !is_address);
+    let mut names = Vec::from_iter(dots.map(|(at, _)| format!("*{}", &host[at..])));
+    names.extend(Some(host).filter(|host| host != registry));
+    names
 }
 
 fn table(prefix: &str, location: &str, insecure: bool) -> String {
@@ -330,6 +366,13 @@ pub(crate) fn own_drop_in(view: HostView<'_>) -> Option<&Path> {
     files
         .find(|it| it.starts_with(DIRECTORY))
         .map(PathBuf::as_path)
+}
+
+/// A top-level key that was appended to [`FILE`], and so has become a key of darner's last table.
+pub(crate) fn misplaced_key(view: HostView<'_>) -> Option<String> {
+    registries_conf::keys_after_block(&view.host.text(FILE)?)
+        .into_iter()
+        .next()
 }
 
 /// The registries that have a table which `darner setup` would not write now,

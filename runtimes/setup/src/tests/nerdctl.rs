@@ -61,8 +61,25 @@ async fn doctor_names_nerdctl_without_its_directory_or_with_an_outdated_one() {
     assert!(is_reported());
     sandbox.set_up(&options(&[])).await.unwrap();
     assert!(!is_reported());
-    sandbox.write("/etc/containerd/certs.d/a.test/ca.crt", "");
-    assert!(is_reported());
-    sandbox.set_up(&options(&[])).await.unwrap();
-    assert!(!is_reported());
+    for server in ["b.test", "c.test"] {
+        let text = format!("server = 'https://{server}'\n");
+        sandbox.write("/etc/containerd/certs.d/a.test/hosts.toml", &text);
+        assert!(is_reported());
+        sandbox.set_up(&options(&[])).await.unwrap();
+        assert!(!is_reported());
+    }
+}
+
+#[tokio::test]
+async fn dockers_copies_of_the_ca_are_no_obstacle_to_containerd() {
+    let sandbox = Sandbox::new(&[("/usr/bin/dockerd", ""), ("/usr/bin/containerd", "")]);
+    let (session, options) = (sandbox.session(false), secured(options(&[])));
+    let docker = session.set_up(&[RuntimeFamily::Docker], &options, no_probe);
+    docker.await.unwrap();
+    let report = sandbox.set_up(&options).await.unwrap();
+    assert_eq!(report.refusal(), None, "{report}");
+    assert_eq!(
+        sandbox.host().list(Path::new(OWN)),
+        ["_default", "darner-ca.crt"]
+    );
 }

@@ -324,6 +324,26 @@ async fn next_run_removes_a_table_that_overrides_host_settings() {
 }
 
 #[tokio::test]
+async fn an_appended_key_is_reported_until_the_next_run_makes_it_a_top_level_key() {
+    let sandbox = Sandbox::new(&[(MAIN, "")]);
+    let is_reported = || {
+        let findings = crate::check_host(&sandbox.host(), &options(&[]), None);
+        findings
+            .iter()
+            .any(|it| it.found.contains("`short-name-mode`"))
+    };
+    sandbox.set_up(&options(&[])).await.unwrap();
+    sandbox.write(
+        MAIN,
+        &(sandbox.read(MAIN) + "short-name-mode = 'disabled'\n"),
+    );
+    assert!(is_reported());
+    sandbox.set_up(&options(&[])).await.unwrap();
+    let file: toml::Table = sandbox.read(MAIN).parse().unwrap();
+    assert!(file.contains_key("short-name-mode") && !is_reported());
+}
+
+#[tokio::test]
 async fn a_file_of_the_old_format_is_left_as_it_is() {
     let old = "[registries.block]\nregistries = ['docker.io']\n";
     let sandbox = Sandbox::new(&[(MAIN, old)]);

@@ -340,6 +340,7 @@ pub(super) fn foreign(view: HostView<'_>, hosts_dir: &Path) -> Vec<RegistryDirec
         has_no_more && is_made && matches!(view.base(&file), Ok(None))
     };
     let mut directories = HostsRoot::new(view.host, hosts_dir).directories();
-    directories.retain(|directory| !is_ours(directory));
+    // Docker's copies of the mirror's CA have directories of their own.
+    directories.retain(|it| !is_ours(it) && view.host.list(&it.path) != [CA_FILE]);
     directories
 }

@@ -4,7 +4,8 @@
 //! sends a mirror none, and would get a virtual repository's public image. Its own files leave those tags to it. They are written
 //! even before it is installed, since operators add it to a host at any time.
 //!
-//! The new directory hides those that nerdctl has read so far, so it repeats the operator's files in them.
+//! The new directory hides those that nerdctl has read so far, so it repeats the operator's files in them. `darner doctor` reports
+//! a copy that is out of date.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,6 @@ use darner_service::telemetry::with_causes;
 use super::host_directories::{RegistryDirectory, in_effect};
 use super::host_files::{HostFilePlanner, foreign};
 use super::{CERTS_DIR, DOCKER_CERTS_DIR, HEADING};
-use crate::ca_file::CA_FILE;
 use crate::edit::nerdctl;
 use crate::host::HostRoot;
 use crate::options::SetupOptions;
@@ -50,7 +50,7 @@ pub(super) fn targets(
     covered.retain(|name| {
         options.held_tags || options.same_for_all.iter().any(|it| it.as_str() == *name)
     });
-    let theirs = operators_directories(view, &earlier);
+    let theirs = in_effect(earlier.iter().map(|root| foreign(view, root)));
     let planner = HostFilePlanner {
         view,
         options,
@@ -95,30 +95,8 @@ fn earlier_dirs(view: HostView<'_>) -> Result<Vec<PathBuf>, String> {
     Ok(named.unwrap_or_else(|| vec![CERTS_DIR.into(), DOCKER_CERTS_DIR.into()]))
 }
 
-/// The registries' directories in `roots` that would apply without darner's files.
-fn operators_directories(view: HostView<'_>, roots: &[PathBuf]) -> Vec<RegistryDirectory> {
-    let mut directories = in_effect(roots.iter().map(|root| foreign(view, root)));
-    // Docker's copies of the mirror's CA have directories of their own.
-    directories.retain(|it| view.host.list(&it.path) != [CA_FILE]);
-    directories
-}
-
 /// The directories that nerdctl's config file names now.
 pub(crate) fn hosts_dirs(host: &HostRoot) -> Vec<PathBuf> {
     let named = nerdctl::hosts_dirs(&host.text(CONFIG).unwrap_or_default());
     named.ok().flatten().unwrap_or_default()
-}
-
-/// An operator's directory that was added after darner wrote nerdctl's, and that nerdctl therefore does not see.
-pub(crate) fn hidden_directory(view: HostView<'_>) -> Option<PathBuf> {
-    let own = Path::new(DIRECTORY);
-    if !view
-        .host
-        .exists(own.join(crate::host_list::DEFAULT_DIRECTORY))
-    {
-        return None;
-    }
-    let mut theirs = operators_directories(view, &earlier_dirs(view).ok()?).into_iter();
-    let hidden = theirs.find(|it| !view.host.exists(own.join(&it.registry)))?;
-    Some(hidden.path)
 }

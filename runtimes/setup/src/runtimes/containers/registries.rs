@@ -138,6 +138,13 @@ impl RegistryTables {
         parsed.is_ok_and(|it| get(&it, "registries").is_some())
     }
 
+    /// The table in [`FILE`] for this location or pattern.
+    pub(super) fn in_main_file(&self, location: &str) -> Option<&RegistryTable> {
+        let mut tables = self.tables.get(Path::new(FILE)).into_iter().flatten();
+        tables
+            .find(|it| it.location == location || (it.location.is_empty() && it.prefix == location))
+    }
+
     pub(super) fn has_prefix(&self, prefix: &str) -> bool {
         self.tables.values().flatten().any(|it| it.prefix == prefix)
     }
@@ -157,11 +164,10 @@ impl RegistryTables {
             }
         }
         // Programs refuse a file whose tables for one location differ in these keys.
-        let conflicts = |it: &&RegistryTable| {
-            it.location == registry && (it.blocked || it.insecure != insecure)
-        };
-        let mut beside = self.tables.get(Path::new(FILE)).into_iter().flatten();
-        beside.find(conflicts).map_or(Ok(insecure), Err)
+        match self.in_main_file(registry) {
+            Some(theirs) if theirs.blocked || theirs.insecure != insecure => Err(theirs),
+            _ => Ok(insecure),
+        }
     }
 
     /// Whether the tables in force name this mirror for the registry.
