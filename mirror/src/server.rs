@@ -259,6 +259,7 @@ impl MirrorServer {
             report_state(health, metrics, &store, &directory, &gossip, &swarm);
             health.add_check("cpu", pulls.watch_cpu());
             health.add_check("upstreams", parts.upstreams.watch_connections());
+            health.add_check("registry_caches", parts.upstreams.watch_caches());
             health.add_check("registry_storage", parts.upstreams.watch_downloads());
             if settings.manager.address.is_none() {
                 health.add_check("registry_reads", parts.upstreams.watch_reads());

@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::server::MirrorServer;
 
+mod cache_logins;
 mod conditional;
 mod connections;
 mod content;

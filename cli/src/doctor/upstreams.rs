@@ -1,6 +1,6 @@
 //! Judges the mirror's checks of its registries: reachability, credentials, the remaining rate limit and the clock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darner_mirror::frontends::diagnosis::{HostSettings, MAX_CONCURRENT_CHECKS};
@@ -59,6 +59,12 @@ pub(super) async fn run_checks(
             .iter()
             .filter_map(|(_, check)| check.as_ref().ok()?.as_ref())
     };
+    let refusals = BTreeSet::from_iter(done().flat_map(|it| &it.cache_refusals));
+    findings.extend(
+        refusals
+            .into_iter()
+            .map(|it| Finding::warning("upstream", "mirrors", it)),
+    );
     let left: BTreeMap<_, _> = done()
         .filter_map(|it| Some((&it.registry.name, it.requests_left?)))
         .collect();

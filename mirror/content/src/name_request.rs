@@ -23,6 +23,7 @@
 //! | the repository is in `open_repositories` | the answer to the operator's account | [`ResolveCall::answer_with_best_account`] |
 //! | `tag_ttl` is set | an answer up to that age | [`view`] |
 //! | the registry has deleted the tag, and `keep_removed` is set | its last image | [`response`] |
+//! | the registry fails for an open repository, and a cache has a login | that cache's answer | [`open_at_caches`] |
 //! | the registry fails | the held image, a wait or a refusal | [`held`], [`held_tag`] |
 //! | the image's digest is blocked | a refusal | [`describe`] |
 //! | no proof shows that this registry has sent the held image | a refusal | [`ContentService::demand_proof`] |
@@ -40,6 +41,7 @@ mod describe;
 pub(crate) mod failed_names;
 mod held;
 mod held_tag;
+mod open_at_caches;
 mod request;
 mod response;
 mod rounds;

@@ -46,6 +46,9 @@ pub struct RegistryCheck {
     pub fault: Option<CheckFault>,
     /// Why the credentials do not work. Reading a public image would not reveal it.
     pub credentials_fault: Option<String>,
+    /// A sentence for each cache in `mirrors` that refuses what the registry serves.
+    #[serde(default)]
+    pub cache_refusals: Vec<String>,
     /// The status of `/v2/`.
     pub ping_status: Option<u16>,
     /// How far the registry's clock is from this node's.
@@ -174,7 +177,14 @@ impl Upstream {
             CHECK_TIMEOUT,
             self.head_manifest(repository, reference, access),
         );
-        let (head, refused, ping) = tokio::join!(head, sign_in, ping);
+        // Only an anonymous request shows that a cache lacks a login.
+        let anonymous = async {
+            if access == Access::Configured && !self.inner.mirrors.is_empty() {
+                let head = self.head_manifest(repository, reference, Access::Anonymous);
+                drop(timeout(CHECK_TIMEOUT, head).await);
+            }
+        };
+        let (head, refused, ping, ()) = tokio::join!(head, sign_in, ping, anonymous);
         let fault = match head {
             Ok(head) => head.err().map(CheckFault::from),
             Err(_) => Some(CheckFault {
@@ -187,6 +197,7 @@ impl Upstream {
             used_credentials,
             fault,
             credentials_fault: refused.map(|fault| with_causes(&self.inner.to_error(fault))),
+            cache_refusals: self.inner.cache_refusals().collect(),
             ping_status: ping.map(|(status, _)| status),
             skew_seconds: ping.and_then(|(_, skew)| Some(skew?.as_secs())),
             requests_left: transport.counts.remaining(),

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cache_refusals::CacheRefusal;
 use crate::credentials::Keyring;
 use crate::error::UpstreamFault;
 use crate::health::HealthOwner;
@@ -36,6 +37,8 @@ pub(super) struct Endpoint {
     pub(super) stop: CancellationToken,
     pub(super) is_cache: bool,
     demotion: Mutex<Backoff>,
+    /// A cache's last refusal, unless it has served a request since.
+    pub(super) refusal: Mutex<Option<CacheRefusal>>,
     /// Whether its last answer about a tag was marked as stale.
     has_sent_stale_tags: AtomicBool,
     /// The last `Warning` header of each repository, such as a deprecation notice.
@@ -62,6 +65,7 @@ impl Endpoint {
                 stop,
                 is_cache,
                 demotion: Mutex::default(),
+                refusal: Mutex::default(),
                 has_sent_stale_tags: AtomicBool::new(false),
                 warnings: LazyCache::expiring(MAX_WARNINGS, WARNING_TTL),
             }
@@ -73,8 +77,15 @@ impl Endpoint {
         self.demotion.lock().is_over(Instant::now()) && !self.transport.failures.hosts.is_cut_off()
     }
 
+    /// Whether the operator has a login for this host. One that cannot be read counts, so that its error is reported.
+    pub(super) async fn has_login(&self, repository: &RepositoryName) -> bool {
+        let name = self.transport.origin.repository(repository);
+        self.tokens.has_login(&self.transport, &name).await
+    }
+
     pub(super) fn prefer(&self) {
         *self.demotion.lock() = Backoff::default();
+        *self.refusal.lock() = None;
     }
 
     pub(super) fn demote(&self) {

@@ -269,7 +269,7 @@ impl UpstreamFault {
         self.kind() == UpstreamErrorKind::NotFound
     }
 
-    fn is_of_own_credentials(&self) -> bool {
+    pub(super) fn is_of_own_credentials(&self) -> bool {
         match self {
             Self::CredentialsFile(..)
             | Self::CredentialsJson(_)

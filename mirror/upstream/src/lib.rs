@@ -21,6 +21,8 @@
 
 mod body;
 mod budget;
+mod cache_logins;
+mod cache_refusals;
 mod challenge;
 mod clients;
 mod connect;
@@ -81,6 +83,7 @@ use darner_proto::name::RegistryName;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::{config, settings};
+use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use url::Url;
 
@@ -96,6 +99,7 @@ use wildcard::Wildcard;
 
 pub use body::ByteStream;
 pub use budget::RequestBudget;
+pub use cache_logins::CacheTurn;
 pub use content::{BlobBody, FetchedManifest, ManifestHead};
 pub use credentials::{AwsKeys, credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
@@ -357,11 +361,18 @@ impl Upstream {
     }
 
     fn send(&self, request: RegistryRequest) -> impl Future<Output = RegistryResult> {
-        let sending = self.inner.service.send(RegistryRequest {
+        let request = RegistryRequest {
             has_substitute: self.has_substitute,
             budget: self.budget.clone(),
             ..request
-        });
+        };
+        let sending: BoxFuture<'static, _> =
+            if request.has_cache_logins() && self.opens(&request.repository) {
+                let inner = self.inner.clone();
+                Box::pin(async move { inner.send_with_cache_logins(request).await })
+            } else {
+                self.inner.service.send(request)
+            };
         let sending = self.inner.registry.stop.run_until_cancelled(sending);
         async { sending.await.unwrap_or(Err(UpstreamFault::Stopping)) }
     }

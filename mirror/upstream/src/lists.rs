@@ -1,7 +1,7 @@
 //! Chooses the endpoint for a list of tags or referrers.
 //!
 //! Unlike content, a list cannot be verified, and a cache may list only what it holds. So the registry comes first, and its
-//! mirrors answer when it fails or is silent. They never get a client's credentials.
+//! mirrors answer when it fails or is silent. They never get a client's credentials, and their own login only in open repositories.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::forward::ForwardedResponse;
 use super::timeouts::UpstreamRetryPolicy;
-use super::{Upstream, UpstreamError};
+use super::{Access, Upstream, UpstreamError};
 use crate::request::{EndpointChoice, RegistryRequest};
 
 /// The registry has this long before its mirrors are asked.
@@ -67,6 +67,11 @@ impl Upstream {
     pub async fn list_of_mirrors(&self, request: &RegistryRequest) -> Option<ForwardedList> {
         let mut mirrors: Vec<_> = self.inner.mirrors.iter().enumerate().collect();
         mirrors.sort_by_cached_key(|(_, mirror)| !mirror.is_preferred());
+        let access = if self.opens(&request.repository) {
+            Access::Configured
+        } else {
+            Access::Anonymous
+        };
         let mut answer = None;
         for (place, (index, _)) in mirrors.iter().enumerate() {
             let policy = if answer.is_none() && place + 1 == mirrors.len() {
@@ -78,12 +83,12 @@ impl Upstream {
                 accepts_stale: true,
                 ..policy
             };
-            let anonymous = RegistryRequest {
+            let at_mirror = RegistryRequest {
                 route: EndpointChoice::Cache(*index),
                 policy,
-                ..request.clone().anonymous()
+                ..request.clone().by_node(access)
             };
-            match self.send(anonymous).await {
+            match self.send(at_mirror).await {
                 Ok(list) => return Some(ForwardedList::Response(self.forwarded(list))),
                 Err(fault) if fault.is_refusal() && !fault.is_about_credentials() => {
                     answer = Some(ForwardedList::NotAtMirrors);

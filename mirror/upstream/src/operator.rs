@@ -1,8 +1,9 @@
-//! The one way to send a request with the operator's credentials in place of a client's: for preheats and repairs, and in
+//! The one way to send the registry a request with the operator's credentials in place of a client's: for preheats and repairs, and in
 //! the repositories that the operator has opened to all clients (`open_repositories`).
 //!
 //! What such a request reads stays private content. Only this node's settings open it, so nothing on disk or on another
 //! node depends on them. The [service](crate::tower_stack) has the other use of these credentials, for public content.
+//! The registry's caches have [logins of their own](crate::cache_logins).
 //!
 //! If the account is refused, a client's own credentials still count. In an outage, a node serves what it has served from
 //! an open repository for an hour, by digest and unless it restarts.

@@ -123,6 +123,17 @@ impl Tokens {
         Box::pin(self.keyring.login(transport, repository)).await
     }
 
+    pub(super) async fn has_login(&self, transport: &RegistryTransport, repository: &str) -> bool {
+        if !self.has_credentials() {
+            return false;
+        }
+        // Reading the credentials may run a helper, which is too slow for every request.
+        match self.last(repository, Access::Configured).await {
+            Some(last) if last.is_valid() => last.login != self.fingerprint(None),
+            _ => !matches!(self.operator_login(transport, repository).await, Ok(None)),
+        }
+    }
+
     /// The last token that the registry has not refused. It may have expired.
     pub(super) async fn last(
         &self,

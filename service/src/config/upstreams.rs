@@ -67,7 +67,8 @@ settings! {
         /// Registry and ACR.
         private: Option<bool> = boolean().refused_if(!is_pattern(&name), ONLY_FOR_PATTERNS).optional(),
         /// Up to four equivalent registries, tried in order before `url`, with backoff after failures. They never
-        /// receive clients' credentials.
+        /// receive clients' credentials or `username`, only the login for their own host from `credentials_file`,
+        /// `credential_helper` or `cloud_identity`.
         mirrors: Vec<String> = value(List, mirrors).refused_if(is_pattern(&name), NOT_FOR_PATTERNS).or_empty(),
         /// URL of a token service on another host, which then receives the mirror's own credentials. Public images and
         /// clients' credentials work without it. Default: a built-in registry's own.

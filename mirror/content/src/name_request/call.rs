@@ -161,6 +161,9 @@ impl<'a> ResolveCall<'a> {
             Ok(response) => self.pass_on(response).await,
             Err(failure) => Err(failure),
         };
+        if let Some(at_cache) = self.fall_back_to_caches(&decision).boxed().await {
+            return (at_cache, None);
+        }
         match decision {
             Ok(decision) => (decision, None),
             Err(failure) => (self.cover(&failure).boxed().await, Some(failure)),

@@ -154,6 +154,28 @@ impl ResolveCall<'_> {
         ))
     }
 
+    /// Whether the nodes' newest record of the requested tag has another digest. If the registry has never answered this node, a
+    /// private record may only be a cache's earlier answer, and does not count.
+    pub(super) async fn knows_other_image(
+        &self,
+        digest: Digest,
+        failure: &RegistryFailure,
+    ) -> bool {
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = self.target else {
+            return false;
+        };
+        let listed = ListedSearch::new(self.service, &self.upstream, self.repository, failure);
+        let listed = self.is_listed().then_some(&listed);
+        let claims = self.collect_claims(tag, listed).boxed().await;
+        let has_answered = self.status().has_answered;
+        let records = claims.into_iter().filter_map(|(_, claim)| match claim {
+            TagClaim::Record(record) if has_answered || !record.is_private => Some(record),
+            _ => None,
+        });
+        let newest = records.max_by_key(|it| it.seen_ms);
+        newest.is_some_and(|it| it.digest != digest)
+    }
+
     /// Other nodes' private claims count only while the registry is down.
     async fn collect_claims(&self, tag: &Tag, listed: Option<&ListedSearch<'_>>) -> Claims {
         let (service, repository) = (self.service, self.repository);

@@ -10,7 +10,9 @@ use darner_mirror_resolve::access::grants::GrantKey;
 use darner_mirror_resolve::access::is_basic;
 use darner_mirror_resolve::access::logins::LoginOutcome;
 use darner_mirror_resolve::names::{Asker, LookupAnswer, RefusalKind};
-use darner_mirror_upstream::{LoginFailure, MANIFEST_TYPES, MissingHost, UpstreamRefusal};
+use darner_mirror_upstream::{
+    CacheTurn, LoginFailure, MANIFEST_TYPES, MissingHost, UpstreamRefusal,
+};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
@@ -223,6 +225,11 @@ impl ResolveCall<'_> {
             }
         };
         if self.uses_operators_account() {
+            if !self.is_tag()
+                && let Some(granted) = self.ask_caches(CacheTurn::BeforeRegistry).boxed().await
+            {
+                return Ok(RegistryResponse::Granted(granted));
+            }
             let sent = self.upstream.as_operator(
                 &self.repository.name,
                 self.budget.deadline(),

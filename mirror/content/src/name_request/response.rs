@@ -88,7 +88,7 @@ impl ResolveCall<'_> {
     }
 
     /// Whether the content is public decides only how it is shared.
-    async fn granted(&self, mut granted: Box<GrantedContent>) -> Decision {
+    pub(super) async fn granted(&self, mut granted: Box<GrantedContent>) -> Decision {
         let (facts, digest) = (&self.facts, granted.known.digest);
         // The registry has answered a runtime without credentials.
         let is_public = facts.view == ClientView::BeforeChallenge;

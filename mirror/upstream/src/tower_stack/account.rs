@@ -6,6 +6,8 @@
 //! repository can turn private at any moment.
 //!
 //! An anonymous offer counts for ten minutes, or until the registry refuses that blob.
+//!
+//! In the same cases the account reads a manifest, by the digest that the registry has just named for an anonymous `HEAD`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use crate::error::{UpstreamErrorKind, UpstreamFault};
 use crate::request::{
     EndpointChoice, RegistryRequest, RequestAccount, RequestedObject, UpstreamResponse,
 };
+use crate::timeouts::UpstreamRetryPolicy;
 use crate::tower_stack::{RegistryResult, RegistryService};
 use crate::{Access, validate};
 
@@ -52,11 +55,12 @@ pub(super) async fn send(
     match request.object {
         _ if !reads_for_all || !endpoint.tokens.has_credentials() => next.send(request).await,
         RequestedObject::Blob(digest) => blob(&endpoint, &public, digest, request, next).await,
+        _ if endpoint.is_cache => manifest_at_cache(&endpoint, &public, request, next).await,
         _ => manifest(request, next).await,
     }
 }
 
-async fn manifest(mut request: RegistryRequest, next: RegistryService) -> RegistryResult {
+async fn manifest(request: RegistryRequest, next: RegistryService) -> RegistryResult {
     let mut anonymous = request.clone();
     anonymous.policy.retries_limits = false;
     let limit = match next.send(anonymous).await {
@@ -67,17 +71,66 @@ async fn manifest(mut request: RegistryRequest, next: RegistryService) -> Regist
     if let Some(budget) = &request.budget {
         budget.attempts().record(request.sender(), None);
     }
-    let head = next
-        .send(request.clone().head())
+    let object = offered_manifest(request.clone(), &next)
         .await
-        .and_then(UpstreamResponse::successful);
-    let public = head.ok().and_then(|head| match &request.object {
-        RequestedObject::Manifest(reference) => validate::head(reference, &head.headers)?.digest,
-        _ => None,
-    });
-    // By digest, since a tag may resolve to another manifest for the account.
-    request.object = RequestedObject::Manifest(Reference::Digest(public.ok_or(limit)?));
-    next.send(request.by_node(Access::Configured)).await
+        .ok_or(limit)?;
+    next.send(RegistryRequest { object, ..request }.by_node(Access::Configured))
+        .await
+}
+
+async fn manifest_at_cache(
+    cache: &Endpoint,
+    public: &PublicBlobs,
+    request: RegistryRequest,
+    next: RegistryService,
+) -> RegistryResult {
+    let anonymous = manifest(request.clone(), next.clone()).await;
+    let refusal = match anonymous.and_then(UpstreamResponse::successful) {
+        Err(fault) if fault.is_about_credentials() => fault,
+        result => return result,
+    };
+    if !cache.has_login(&request.repository).await {
+        return Err(refusal);
+    }
+    // If this fails, the registry must still get the request itself, with its whole budget.
+    let at_registry = RegistryRequest {
+        route: EndpointChoice::Registry,
+        policy: UpstreamRetryPolicy::FIRST,
+        budget: None,
+        ..request.clone()
+    };
+    let offered = offered_manifest(at_registry, &public.registry).await;
+    let object = offered.ok_or(refusal)?;
+    with_login(cache, RegistryRequest { object, ..request }, next).await
+}
+
+/// What anonymous clients get for the request. It is named by digest, since a tag may resolve to another manifest for the account.
+async fn offered_manifest(
+    request: RegistryRequest,
+    service: &RegistryService,
+) -> Option<RequestedObject> {
+    let RequestedObject::Manifest(reference) = request.object.clone() else {
+        return None;
+    };
+    let head = service.send(request.head()).await.ok()?.successful().ok()?;
+    let digest = validate::head(&reference, &head.headers)?.digest?;
+    Some(RequestedObject::Manifest(Reference::Digest(digest)))
+}
+
+async fn with_login(
+    endpoint: &Endpoint,
+    request: RegistryRequest,
+    next: RegistryService,
+) -> RegistryResult {
+    let repository = request.repository.clone();
+    let result = next.send(request.by_node(Access::Configured)).await;
+    let result = result.and_then(UpstreamResponse::successful);
+    if let Err(fault) = &result
+        && endpoint.is_cache
+    {
+        endpoint.record_refusal(&repository, fault, endpoint.has_login(&repository).await);
+    }
+    result
 }
 
 async fn blob(
@@ -119,5 +172,5 @@ async fn blob(
             _ => return Err(fault),
         }
     }
-    next.send(request.by_node(Access::Configured)).await
+    with_login(endpoint, request, next).await
 }

@@ -6,10 +6,12 @@
 use std::sync::Arc;
 
 use darner_service::telemetry::with_causes;
+use http::StatusCode;
 
+use crate::Access;
 use crate::endpoint::Endpoint;
 use crate::error::{UpstreamErrorKind, UpstreamFault};
-use crate::request::{EndpointChoice, RegistryRequest, UpstreamResponse};
+use crate::request::{EndpointChoice, RegistryRequest, RequestAccount};
 use crate::timeouts::UpstreamRetryPolicy;
 use crate::tower_stack::{RegistryResult, RegistryService};
 
@@ -25,6 +27,7 @@ pub(super) async fn send(
     }
     let (first, mut last): (Vec<_>, Vec<_>) =
         caches.iter().partition(|(cache, _)| cache.is_preferred());
+    let mut refusals = Vec::new();
     for cache in first {
         let quick = RegistryRequest {
             policy: UpstreamRetryPolicy::FIRST,
@@ -33,10 +36,20 @@ pub(super) async fn send(
         match ask_cache(cache, quick).await {
             Ok(response) => return Ok(response),
             Err(fault) if fault.is_timed_out() => last.push(cache),
+            Err(fault) if fault.is_about_credentials() => refusals.push((&cache.0, fault)),
             Err(_) => {}
         }
     }
     let result = registry.send(request.clone()).await;
+    if result.as_ref().is_ok_and(|it| it.status.is_success()) {
+        let is_operators = matches!(request.account, RequestAccount::Node(Access::Configured));
+        for (cache, fault) in refusals {
+            // A cache with a login may refuse anonymous requests, and one without may refuse what only the operator can read.
+            if cache.has_login(&request.repository).await == is_operators {
+                cache.record_refusal(&request.repository, &fault, is_operators);
+            }
+        }
+    }
     if result.as_ref().is_err_and(UpstreamFault::is_unreachable) {
         for cache in last {
             if let Ok(response) = ask_cache(cache, request.clone()).await {
@@ -52,11 +65,13 @@ async fn ask_cache(
     (cache, service): &(Arc<Endpoint>, RegistryService),
     request: RegistryRequest,
 ) -> RegistryResult {
-    let fault = match service
-        .send(request)
-        .await
-        .and_then(UpstreamResponse::successful)
-    {
+    // The check of access to a held blob requests the range behind its end.
+    let may_pass_end = request.reads_blob() && request.download.is_none();
+    let result = service.send(request).await;
+    let fault = match result.and_then(|response| match response.status {
+        StatusCode::RANGE_NOT_SATISFIABLE if may_pass_end => Ok(response),
+        _ => response.successful(),
+    }) {
         Ok(response) => {
             cache.prefer();
             return Ok(response);
