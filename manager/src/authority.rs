@@ -24,7 +24,7 @@ use darner_service::identity::token::{JoinToken, TokenFileError, TokenHash};
 use darner_service::identity::{Peer, ProcessIdentity};
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
-use darner_service_kubernetes::KubernetesError;
+use darner_service_kubernetes::{KubernetesError, PodTokenFault};
 
 use crate::database::audit::AuditEntry;
 use crate::database::authority as stored;
@@ -106,6 +106,9 @@ pub enum ClusterAuthorityError {
     Secret(#[from] KubernetesError),
     #[error("the pod's token cannot be checked")]
     Review(#[source] KubernetesError),
+    /// Any client may send a token, so only the log has the `fault`.
+    #[error("this token is no join token, and {fault}")]
+    PodToken { role: Role, fault: PodTokenFault },
 }
 
 impl Authority {
@@ -299,7 +302,10 @@ impl Authority {
             Some(standing) if standing.role() != role => {
                 return Err(AuthorityRefusal::Role(standing.role()).into());
             }
-            Some(_) => self.change(None, |state| Ok(state.admit(id)?)).await?,
+            Some(_) => {
+                self.change(None, |state| Ok(state.admit(id, None)?))
+                    .await?
+            }
             None => {
                 let hash = darner_proto::digest::Digest::sha256(&key).hex();
                 let redeem = |state: &mut AuthorityState| {
@@ -327,8 +333,16 @@ impl Authority {
             .pods
             .as_ref()
             .ok_or(AuthorityRefusal::OtherPod(role))?;
-        pods.check(token, id, role).await?;
-        self.change(None, |state| Ok(state.admit(id)?)).await?;
+        let claimed = pods.check(token, id, role).await?;
+        // A token outlasts its Node, so a revoked machine may still have one with the UID of an earlier Node.
+        let mut node_uid = None;
+        if claimed.is_some() && self.state().await?.revoked_nodes.contains_key(id.as_str()) {
+            let current = pods.node_uid(id).await;
+            let current = current.map_err(ClusterAuthorityError::Review)?;
+            node_uid = current.filter(|it| Some(it) == claimed.as_ref());
+        }
+        self.change(None, |state| Ok(state.admit(id, node_uid.as_deref())?))
+            .await?;
         let issued = self.issue(role.into(), id, &key).await?;
         tracing::info!(%id, %role, "a pod joined");
         Ok(issued)

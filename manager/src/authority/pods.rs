@@ -7,7 +7,7 @@ use darner_service::identity::issued::pem_of;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
-use darner_service_kubernetes::{AuthorityConfigMap, PodTokens};
+use darner_service_kubernetes::{AuthorityConfigMap, KubernetesError, PodTokens};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -34,23 +34,25 @@ impl PodAdmission {
         })
     }
 
+    /// Returns the UID of a mirror's Node, if the token has it.
     pub(super) async fn check(
         &self,
         token: &str,
         id: &HostId,
         role: Role,
-    ) -> Result<(), ClusterAuthorityError> {
+    ) -> Result<Option<String>, ClusterAuthorityError> {
         let _permit = self.reviews.acquire().await;
-        match self
-            .tokens
-            .id_of(token, role)
-            .await
-            .map_err(ClusterAuthorityError::Review)?
-        {
-            Some(own) if own.parse().is_ok_and(|it: HostId| it == *id) => Ok(()),
-            Some(own) => Err(AuthorityRefusal::OtherId(own).into()),
-            None => Err(AuthorityRefusal::OtherPod(role).into()),
+        let member = self.tokens.member_of(token, role).await;
+        match member.map_err(ClusterAuthorityError::Review)? {
+            Ok(member) if member.id == id.as_str() => Ok(member.node_uid),
+            Ok(member) => Err(AuthorityRefusal::OtherId(member.id).into()),
+            Err(fault) => Err(ClusterAuthorityError::PodToken { role, fault }),
         }
+    }
+
+    /// The UID of the Node that is named `id` now.
+    pub(super) async fn node_uid(&self, id: &HostId) -> Result<Option<String>, KubernetesError> {
+        self.tokens.node_uid(id.as_str()).await
     }
 }
 

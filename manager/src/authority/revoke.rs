@@ -1,7 +1,11 @@
 //! Revokes the certificates of a node.
+//!
+//! EKS names nodes after their addresses, so a later machine may get a revoked name. A revocation therefore has the UID of the Node.
+//! That is read at the revocation, and not at the join: a machine keeps its certificate when it registers another Node.
 
 use darner_proto::id::HostId;
 use darner_service::clock::now_seconds;
+use darner_service::telemetry::with_causes;
 
 use super::state::{AuthorityRefusal, AuthorityState};
 use super::{Authority, ClusterAuthorityError};
@@ -57,12 +61,19 @@ impl Authority {
             detail: "",
         };
         let is_member = is_member(&self.shared.database, id).await?;
+        let node = match &self.shared.pods {
+            Some(pods) => Some(pods.node_uid(id).await),
+            None => None,
+        };
         let revoke = |state: &mut AuthorityState| {
             let known = is_member || state.knows(id);
             if !known && !anyway && self.lists_all(state) {
                 return Err(AuthorityRefusal::NeverJoined(id.clone()).into());
             }
             state.revoke(now_seconds(), id)?;
+            if let Some(Ok(uid)) = &node {
+                state.limit_revocation(id, uid.clone());
+            }
             Ok(if known {
                 RevokeOutcome::Known
             } else {
@@ -71,6 +82,9 @@ impl Authority {
         };
         let revoked = self.change(Some(entry), revoke).await?;
         tracing::warn!(%id, ?revoked, "certificates revoked");
+        if let Some(Err(error)) = &node {
+            tracing::warn!(%id, error = with_causes(error), "the Node's UID cannot be read, so the revocation also refuses later machines of this name");
+        }
         Ok(revoked)
     }
 

@@ -93,7 +93,7 @@ impl Service for AuthorityService {
         match issued {
             Ok(issued) => Ok(Response::new(wire(issued))),
             Err(error) => {
-                tracing::warn!(%id, %role, token = number, %error, "a process was refused");
+                tracing::warn!(%id, %role, token = number, error = with_causes(&error), "a process was refused");
                 Err(status(&error))
             }
         }
@@ -140,6 +140,9 @@ fn status(error: &ClusterAuthorityError) -> Status {
             Status::resource_exhausted(message)
         }
         ClusterAuthorityError::Refused(_) => Status::permission_denied(message),
+        ClusterAuthorityError::PodToken { role, .. } => {
+            Status::permission_denied(AuthorityRefusal::OtherPod(*role).to_string())
+        }
         ClusterAuthorityError::Issue(issue::CertificateError::NoAuthority) => {
             Status::unavailable(message)
         }

@@ -30,6 +30,10 @@ pub struct AuthorityState {
     pub tokens: BTreeMap<String, TokenRecord>,
     /// Revocations by node id: certificates issued up to this Unix time in seconds are not trusted.
     pub revoked: BTreeMap<String, u64>,
+    /// The revocations that are for one Kubernetes Node: its UID, or `None` if no Node had that name any more. Any other
+    /// revocation is for all machines of its name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub revoked_nodes: BTreeMap<String, Option<String>>,
     /// When each process joined with a token made here, by `role/node id`.
     pub joined: BTreeMap<String, u64>,
     /// Whether some process joined that `joined` does not list.
@@ -216,13 +220,17 @@ impl AuthorityState {
         Ok(())
     }
 
-    /// Lets node `id` join with a standing token, or with that of its pod.
+    /// Lets node `id` join with a standing token, or with that of its pod. `node_uid` is that of the pod's Node, which
+    /// must still exist.
     ///
     /// # Errors
     /// Its certificates were revoked. The age of a standing token is not known, so it takes a new
     /// one-time token to join again.
-    pub fn admit(&mut self, id: &HostId) -> Result<(), AuthorityRefusal> {
-        if self.revoked.contains_key(id.as_str()) {
+    pub fn admit(&mut self, id: &HostId, node_uid: Option<&str>) -> Result<(), AuthorityRefusal> {
+        let revoked_node = self.revoked_nodes.get(id.as_str());
+        let is_later_node =
+            node_uid.is_some() && revoked_node.is_some_and(|uid| uid.as_deref() != node_uid);
+        if self.revoked.contains_key(id.as_str()) && !is_later_node {
             return Err(AuthorityRefusal::NodeRevoked);
         }
         // Not listed one by one: whole clusters join at once with a standing token, and each entry
@@ -267,8 +275,14 @@ impl AuthorityState {
         }
         let until = self.revoked.entry(id.to_string()).or_default();
         *until = (*until).max(now);
+        self.revoked_nodes.remove(id.as_str());
         self.joined.retain(|name, _| !belongs_to(name, id));
         Ok(())
+    }
+
+    /// Lets later Nodes join under the revoked `id`. `node_uid` is that of the Node which has the name now.
+    pub fn limit_revocation(&mut self, id: &HostId, node_uid: Option<String>) {
+        self.revoked_nodes.insert(id.to_string(), node_uid);
     }
 
     /// Whether a process of this id is known to have joined, even if it was revoked since.
@@ -310,6 +324,8 @@ impl AuthorityState {
         self.authorities
             .retain(|authority| authority.retires.is_none_or(|retires| retires > now));
         self.revoked.retain(|_, until| *until + MAX_LIFETIME > now);
+        self.revoked_nodes
+            .retain(|id, _| self.revoked.contains_key(id));
     }
 
     /// The cross-signed certificates that lead from each older trusted authority to the signing

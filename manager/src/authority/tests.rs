@@ -8,6 +8,8 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::*;
 use crate::database::testing::TestDatabase;
 
+mod pods;
+
 fn in_an_hour() -> u64 {
     now_seconds() + 3600
 }

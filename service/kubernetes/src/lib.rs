@@ -33,7 +33,7 @@ pub use cordon::NodeCordon;
 pub use daemon_set::DaemonSet;
 pub use endpoint_slices::KubernetesService;
 pub use events::{KubernetesEvent, NodeEvents, node_reference, node_status};
-pub use pod_tokens::PodTokens;
+pub use pod_tokens::{PodMember, PodTokenFault, PodTokens};
 pub use secret::{KubernetesSecret, cluster_key_store};
 pub use test_pods::{TestProgress, test_progress};
 pub use topology::add_topology_labels;

@@ -2,13 +2,15 @@
 //!
 //! The API server says which pod the token is bound to. That pod's owner gives the role, since roles may share a service account. A
 //! mirror gets the name of its node, and a seed or scheduler that of its pod. A kubelet can change neither.
+//!
+//! From Kubernetes 1.30 on, a token also has the UID of the pod's Node. The API server does not check that this Node still exists.
 
 use darner_proto::id::Role;
 use darner_service::settings::Settings;
-use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use kube::api::PostParams;
+use kube::api::{ListParams, PostParams};
 
 use super::{KubernetesApi, KubernetesError, call};
 
@@ -16,12 +18,43 @@ use super::{KubernetesApi, KubernetesError, call};
 const AUDIENCE: &str = "darner";
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 const POD_UID: &str = "authentication.kubernetes.io/pod-uid";
+const NODE_UID: &str = "authentication.kubernetes.io/node-uid";
 
 #[derive(Debug)]
 pub struct PodTokens {
     api: KubernetesApi,
     /// The workload of each role: `name`, or `namespace/name`.
     workloads: Vec<(Role, String)>,
+}
+
+/// The member that a pod may become.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodMember {
+    pub id: String,
+    /// The UID of a mirror's Node, when the token was issued.
+    pub node_uid: Option<String>,
+}
+
+/// Why a token admits no member.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PodTokenFault {
+    /// With the TokenReview's `status.error`.
+    #[error("the TokenReview has failed: {0}")]
+    Review(String),
+    #[error("the token is not for the audience {AUDIENCE}")]
+    OtherAudience,
+    #[error("the token is bound to no pod")]
+    Unbound,
+    #[error("the token's pod {0} is not in the namespace of this role's workload")]
+    NoSuchPod(String),
+    #[error("the token's pod does not belong to this role's workload")]
+    OtherWorkload,
+}
+
+struct BoundPod {
+    name: String,
+    uid: String,
+    node_uid: Option<String>,
 }
 
 impl PodTokens {
@@ -43,24 +76,41 @@ impl PodTokens {
         })
     }
 
-    /// The only id under which the token's pod may join in `role`; `None` if it is no pod of that role.
-    pub async fn id_of(&self, token: &str, role: Role) -> Result<Option<String>, KubernetesError> {
+    /// The only member that the token's pod may become in `role`.
+    pub async fn member_of(
+        &self,
+        token: &str,
+        role: Role,
+    ) -> Result<Result<PodMember, PodTokenFault>, KubernetesError> {
         let Some((_, workload)) = self.workloads.iter().find(|it| it.0 == role) else {
-            return Ok(None);
+            return Ok(Err(PodTokenFault::OtherWorkload));
         };
-        let Some((name, uid)) = self.bound_pod(token).await? else {
-            return Ok(None);
+        let bound = match bound_pod(self.review(token).await?) {
+            Ok(bound) => bound,
+            Err(fault) => return Ok(Err(fault)),
         };
         let (pods, workload) = self.api.locate::<Pod>(workload)?;
-        match call("get pods", pods.get(&name)).await {
-            Ok(pod) if pod.metadata.uid == Some(uid) => Ok(id_in(pod, role, workload)),
-            Ok(_) | Err(KubernetesError::NotFound) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let pod = match call("get pods", pods.get(&bound.name)).await {
+            Ok(pod) if pod.metadata.uid == Some(bound.uid) => pod,
+            Ok(_) | Err(KubernetesError::NotFound) => {
+                return Ok(Err(PodTokenFault::NoSuchPod(bound.name)));
+            }
+            Err(error) => return Err(error),
+        };
+        let node_uid = bound.node_uid.filter(|_| role == Role::Mirror);
+        let member = id_in(pod, role, workload).map(|id| PodMember { id, node_uid });
+        Ok(member.ok_or(PodTokenFault::OtherWorkload))
     }
 
-    /// The name and the uid of the pod of a valid token.
-    async fn bound_pod(&self, token: &str) -> Result<Option<(String, String)>, KubernetesError> {
+    /// The UID of the Node that has this name now. The chart lets the manager list nodes, but not get them.
+    pub async fn node_uid(&self, name: &str) -> Result<Option<String>, KubernetesError> {
+        let nodes = Api::<Node>::all(self.api.client()?);
+        let named = ListParams::default().fields(&format!("metadata.name={name}"));
+        let found = call("list nodes", nodes.list(&named)).await?;
+        Ok(found.into_iter().find_map(|node| node.metadata.uid))
+    }
+
+    async fn review(&self, token: &str) -> Result<TokenReviewStatus, KubernetesError> {
         let review = TokenReview {
             spec: TokenReviewSpec {
                 audiences: Some(vec![AUDIENCE.to_owned()]),
@@ -70,18 +120,27 @@ impl PodTokens {
         };
         let (reviews, options) = (Api::all(self.api.client()?), PostParams::default());
         let review = call("create tokenreviews", reviews.create(&options, &review)).await?;
-        let status = review.status.unwrap_or_default();
-        // An authenticator that knows no audiences accepts a token for the API server, and then names none.
-        let is_valid = status.authenticated == Some(true)
-            && status.audiences.iter().flatten().any(|it| it == AUDIENCE);
-        let mut extra = status
-            .user
-            .filter(|_| is_valid)
-            .and_then(|it| it.extra)
-            .unwrap_or_default();
-        let mut take = |key| extra.remove(key)?.pop();
-        Ok(take(POD_NAME).zip(take(POD_UID)))
+        Ok(review.status.unwrap_or_default())
     }
+}
+
+fn bound_pod(status: TokenReviewStatus) -> Result<BoundPod, PodTokenFault> {
+    if status.authenticated != Some(true) {
+        let error = status.error.filter(|it| !it.is_empty());
+        let error = error.unwrap_or_else(|| "the API server gives no reason".to_owned());
+        return Err(PodTokenFault::Review(error));
+    }
+    // An authenticator that knows no audiences accepts a token for the API server, and then names none.
+    if !status.audiences.iter().flatten().any(|it| it == AUDIENCE) {
+        return Err(PodTokenFault::OtherAudience);
+    }
+    let mut extra = status.user.and_then(|it| it.extra).unwrap_or_default();
+    let mut take = |key| extra.remove(key)?.pop();
+    Ok(BoundPod {
+        name: take(POD_NAME).ok_or(PodTokenFault::Unbound)?,
+        uid: take(POD_UID).ok_or(PodTokenFault::Unbound)?,
+        node_uid: take(NODE_UID),
+    })
 }
 
 fn id_in(pod: Pod, role: Role, workload: &str) -> Option<String> {
@@ -107,10 +166,16 @@ mod tests {
     use super::*;
     use crate::testing::{failure, serve};
 
+    const EXPIRED: &str = "[invalid bearer token, service account token has expired]";
+
     #[tokio::test]
     async fn a_pod_gets_only_its_own_role_and_name() {
         let fake = serve(|request| {
             let (audience, uid) = match request.body["spec"]["token"].as_str() {
+                Some("expired") => {
+                    let status = json!({"user": {}, "error": EXPIRED});
+                    return (201, json!({"spec": {}, "status": status}).to_string());
+                }
                 Some("of-the-pod") => (AUDIENCE, "1"),
                 Some("of-a-namesake") => (AUDIENCE, "2"),
                 Some(_) => ("https://kubernetes.default.svc", "1"),
@@ -121,7 +186,7 @@ mod tests {
                 }
                 None => return failure(404, "NotFound", "pod"),
             };
-            let user = json!({"extra": {POD_NAME: ["darner-mirror-x"], POD_UID: [uid]}});
+            let user = json!({"extra": {POD_NAME: ["darner-mirror-x"], POD_UID: [uid], NODE_UID: ["7"]}});
             (201, json!({"spec": {}, "status": {"authenticated": true, "audiences": [audience], "user": user}}).to_string())
         })
         .await;
@@ -131,18 +196,33 @@ mod tests {
             api: fake.api.clone(),
             workloads: workloads.into(),
         };
-        for (token, role, id) in [
-            ("of-the-pod", Role::Mirror, Some("node-1")),
-            ("of-the-pod", Role::Seed, None),
-            ("of-the-pod", Role::Scheduler, None),
-            ("of-a-namesake", Role::Mirror, None),
-            ("for-the-api", Role::Mirror, None),
+        let mirror = PodMember {
+            id: "node-1".to_owned(),
+            node_uid: Some("7".to_owned()),
+        };
+        let namesake = PodTokenFault::NoSuchPod("darner-mirror-x".to_owned());
+        for (token, role, member) in [
+            ("of-the-pod", Role::Mirror, Ok(mirror)),
+            ("of-the-pod", Role::Seed, Err(PodTokenFault::OtherWorkload)),
+            (
+                "of-the-pod",
+                Role::Scheduler,
+                Err(PodTokenFault::OtherWorkload),
+            ),
+            ("of-a-namesake", Role::Mirror, Err(namesake)),
+            (
+                "for-the-api",
+                Role::Mirror,
+                Err(PodTokenFault::OtherAudience),
+            ),
+            (
+                "expired",
+                Role::Mirror,
+                Err(PodTokenFault::Review(EXPIRED.to_owned())),
+            ),
         ] {
-            assert_eq!(
-                tokens.id_of(token, role).await.unwrap().as_deref(),
-                id,
-                "{token} as {role}"
-            );
+            let found = tokens.member_of(token, role).await.unwrap();
+            assert_eq!(found, member, "{token} as {role}");
         }
     }
 }
