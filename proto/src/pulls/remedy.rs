@@ -35,7 +35,7 @@ impl PullProblem {
                 Remedy::Advice("set HF_TOKEN for the client")
             }
             (Self::NoCredentials, _) => Remedy::Advice(
-                "give the client credentials. containerd shows no mirror a password from its own settings, so use imagePullSecrets or a credential provider. Podman, CRI-O and Docker's classic image store need [registry] logins, and the first two must also log in to the mirror",
+                "nothing, if these pulls may go to the registry. Docker with the containerd image store never sends a mirror its login, so its private images pass the mirror only with open_repositories. docs/how-to/private-images.md has that, and the steps for other runtimes",
             ),
             (Self::Busy, _) => {
                 Remedy::Advice("raise [registry] max_requests in the settings of the mirrors")

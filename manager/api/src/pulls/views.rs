@@ -327,7 +327,7 @@ fn in_brackets(detail: &str) -> String {
 pub fn problem_text(problem: PullProblem) -> &'static str {
     match problem {
         PullProblem::NotMirrored => "the mirror does not serve this registry",
-        PullProblem::NoCredentials => "the client sent no credentials",
+        PullProblem::NoCredentials => "the client sent the mirror no credentials",
         PullProblem::Busy => "the mirror was busy",
         PullProblem::PassedOn => "the response was passed on and not stored",
         PullProblem::Blocked => "a rule blocks this content",
