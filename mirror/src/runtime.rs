@@ -200,12 +200,12 @@ impl RuntimeContent {
                 self.inventory.manifests.clone(),
                 self.origins.complete_labels.clone(),
             );
-            outage.set_runtime(outage.runtime().updated(
-                folder,
-                manifests,
-                labels,
-                &self.origins.names,
-            ));
+            outage.set_runtime(
+                outage
+                    .runtime()
+                    .updated(folder, manifests, labels, &self.origins.names)
+                    .with_dangling(self.origins.dangling.clone()),
+            );
         }
         images
     }

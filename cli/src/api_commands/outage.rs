@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use darner_api::outage::{OutageForecast, OutageQuery, OutageVerdict};
+use darner_api::outage::{OutageCause, OutageForecast, OutageQuery, OutageVerdict};
+use darner_api::pulls::views::count_text;
 use darner_proto::imports::some_names;
 use reqwest::Method;
 
@@ -53,17 +54,16 @@ fn lines(forecast: &OutageForecast) -> Vec<String> {
         let (platforms, images) = (platforms.join(", "), some_names(images));
         lines.push(format!("yes      on {platforms}: {images}"));
     }
-    for image in forecast
-        .items
-        .iter()
+    // A CI host has many builds without a known name, and their digests tell a reader nothing.
+    let failing = forecast.items.iter();
+    let (unnamed, named): (Vec<_>, Vec<_>) = failing
         .filter(|it| it.verdict != OutageVerdict::Yes)
-    {
+        .partition(|it| it.cause == Some(OutageCause::Unnamed));
+    let named = named.into_iter().map(|it| (it.image.clone(), it));
+    let count = count_text(unnamed.len() as u64, "image");
+    for (subject, image) in named.chain(unnamed.first().map(|it| (count, *it))) {
         let why = image.why.as_deref().unwrap_or_default();
-        lines.push(format!(
-            "{:<8} {}: {why}",
-            image.verdict.as_str(),
-            image.image
-        ));
+        lines.push(format!("{:<8} {subject}: {why}", image.verdict.as_str()));
         lines.extend(
             image
                 .remedy
@@ -85,4 +85,38 @@ fn lines(forecast: &OutageForecast) -> Vec<String> {
         lines.push(format!("assumed  {}", forecast.assumption));
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn images_without_a_name_share_one_line() {
+        let item = |image: &str, verdict: &str, cause: &str| {
+            json!({
+                "image": image, "digest": "", "private": true, "in_use": true, "holders": 0,
+                "verdict": verdict, "cause": cause, "why": cause, "remedy": "a remedy",
+            })
+        };
+        let forecast = json!({
+            "verdict": "no", "summary": "a summary", "assumption": "", "images": 3, "pullable": 0, "warnings": [],
+            "items": [
+                item("sha256:1", "unknown", "unnamed"),
+                item("sha256:2", "unknown", "unnamed"),
+                item("zot.test/app:1", "no", "not_listed"),
+            ],
+        });
+        assert_eq!(
+            lines(&serde_json::from_value(forecast).unwrap())[1..],
+            [
+                "no       zot.test/app:1: not_listed",
+                "         to do: a remedy",
+                "unknown  2 images: unnamed",
+                "         to do: a remedy",
+            ]
+        );
+    }
 }

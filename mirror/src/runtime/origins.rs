@@ -24,6 +24,8 @@ pub(super) struct RuntimeBlobOrigins {
     /// The labels of the blobs whose labels are all known.
     pub(super) complete_labels: Arc<HashMap<Digest, Vec<Repository>>>,
     pub(super) names: Vec<RuntimeImage>,
+    /// The images that have no name in the runtime.
+    pub(super) dangling: Arc<HashSet<Digest>>,
 }
 
 impl RuntimeBlobOrigins {
@@ -43,7 +45,11 @@ impl RuntimeBlobOrigins {
             complete.remove(&digest);
         }
         let names = list.lines().filter_map(|line| name(line, &labels));
+        let dangling = list
+            .lines()
+            .filter_map(|line| line.strip_prefix("dangling ")?.parse().ok());
         Self {
+            dangling: Arc::new(dangling.take(MAX_ENTRIES).collect()),
             complete_labels: Arc::new(complete),
             names: names.take(MAX_ENTRIES).collect(),
             labels,

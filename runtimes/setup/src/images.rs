@@ -64,7 +64,8 @@ struct BlobLabels {
 struct ImageRecord {
     /// That of its index or manifest.
     digest: Digest,
-    name: ImageName,
+    /// `None` for the runtime's name by id, and for Docker's name of an image whose tag has moved on.
+    name: Option<ImageName>,
     /// In Unix milliseconds. containerd sets it at the end of each pull.
     updated_ms: Option<u64>,
 }
@@ -72,13 +73,16 @@ struct ImageRecord {
 impl ImageRecord {
     fn line(&self) -> String {
         let time = self.updated_ms.map(|it| format!(" {it}"));
-        let (digest, name, time) = (self.digest, &self.name, time.unwrap_or_default());
-        format!("image {digest} {name}{time}\n")
+        let (digest, time) = (self.digest, time.unwrap_or_default());
+        match &self.name {
+            Some(name) => format!("image {digest} {name}{time}\n"),
+            None => format!("dangling {digest}\n"),
+        }
     }
 }
 
 impl RuntimeImagesArgs {
-    /// The list: a line for each blob and repository, and one for each image and name.
+    /// The list: a line for each blob and repository, one for each image and name, and one for each image without a name.
     pub(crate) fn read(&self) -> io::Result<String> {
         let metadata = match &self.choose_in {
             Some(directory) => choose_containerd(directory)?,
@@ -126,9 +130,19 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
             continue;
         };
         let images = database.bucket(&namespace, "images")?;
-        let images = images.map_or(Ok(Vec::new()), |it| names(&database, &it))?;
+        let mut images = images.map_or(Ok(Vec::new()), |it| names(&database, &it))?;
+        let named = BTreeSet::from_iter(
+            images
+                .iter()
+                .filter_map(|it| it.name.as_ref().and(Some(it.digest))),
+        );
+        images.retain(|it| it.name.is_some() || !named.contains(&it.digest));
         lines.extend(images.iter().map(ImageRecord::line));
-        let images = Vec::from_iter(images.into_iter().map(|it| (it.digest, it.name)));
+        let images = Vec::from_iter(
+            images
+                .into_iter()
+                .filter_map(|it| Some((it.digest, it.name?))),
+        );
         let mut labels = BTreeMap::new();
         let content = database.bucket(&namespace, "content")?;
         let blobs = match &content {
@@ -151,10 +165,9 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
 fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<ImageRecord>> {
     let mut found = Vec::new();
     for (name, item) in database.items(images)? {
-        // The runtime also names each image by its id.
         let name = String::from_utf8(name).ok().filter(|it| it.contains('/'));
         let name = name.and_then(|it| it.parse::<ImageName>().ok());
-        let (Some(name), BoltItem::Bucket(image)) = (name, item) else {
+        let BoltItem::Bucket(image) = item else {
             continue;
         };
         let target = database.bucket(&image, "target")?;
@@ -308,14 +321,20 @@ mod tests {
             (DIGEST, BoltTestNode::Bucket(blob)),
             ("other", BoltTestNode::Bucket(vec![])),
         ];
-        let image = || {
-            let target = vec![("digest", BoltTestNode::Value(DIGEST))];
+        const DANGLING: &str =
+            "sha256:0000000000000000000000000000000000000000000000000000000000000000";
+        let image = |digest| {
+            let target = vec![("digest", BoltTestNode::Value(digest))];
             BoltTestNode::Bucket(vec![
                 ("target", BoltTestNode::Bucket(target)),
                 ("updatedat", BoltTestNode::Bytes(GO_TIME)),
             ])
         };
-        let images = vec![("docker.io/library/a:1", image()), (DIGEST, image())];
+        let images = vec![
+            ("docker.io/library/a:1", image(DIGEST)),
+            ("moby-dangling@sha256:0", image(DANGLING)),
+            (DIGEST, image(DIGEST)),
+        ];
         let namespace = vec![
             (
                 "content",
@@ -342,7 +361,7 @@ mod tests {
         assert_eq!(
             images.read().unwrap(),
             format!(
-                "image {DIGEST} docker.io/library/a:1 1700000000123\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
+                "dangling {DANGLING}\nimage {DIGEST} docker.io/library/a:1 1700000000123\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
             )
         );
     }

@@ -126,8 +126,8 @@ impl Obstacle {
             ),
             Self::NotListed => ("private and not listed", list),
             Self::PartlyPreloaded | Self::Preloaded => (
-                "only some nodes have it preloaded, and no registry has sent it",
-                "put it into the machine image of all nodes, or pull it on any node",
+                "only some nodes have built or preloaded it, and no registry has sent it",
+                "if other nodes need it, put it into their machine image, or pull it on any node",
             ),
             Self::PartNotListed => (
                 "the nodes have a layer of it only from an image that is not listed, such as one with the same base",
@@ -136,7 +136,7 @@ impl Obstacle {
             Self::RuntimeBypasses => (
                 &*format!("a runtime on {node} does not pull from {registry} through its mirror"),
                 &*format!(
-                    "repeat darner setup there, adding --registry {registry}, or run darner doctor, which says why"
+                    "run darner setup --registry {registry} there, or darner doctor, which says why"
                 ),
             ),
             Self::RuntimeHasOwnLogin => (
@@ -150,11 +150,11 @@ impl Obstacle {
                 &*format!(
                     "containerd on {node} has no hosts.toml for {registry} that gives it held tags"
                 ),
-                &*format!("repeat darner setup there, adding --registry {registry}; or {assume}"),
+                &*format!("run darner setup --registry {registry} there; or {assume}"),
             ),
             Self::RuntimeNeedsFlag => (
                 &*format!("Docker, Podman or CRI-O on {node} gets no held tags"),
-                &*format!("repeat darner setup there, adding --held-tags; or {assume}"),
+                &*format!("run darner setup --held-tags there; or {assume}"),
             ),
             Self::RuntimeUnknown => (
                 &*format!(
@@ -177,8 +177,8 @@ impl Obstacle {
                 preheat,
             ),
             Self::Unnamed => (
-                "containerd got it without the mirror, so its name is not known",
-                "restart the mirror's pod or service, which lists containerd's names",
+                "built, loaded or pulled without the mirror, which knows no name",
+                "nothing for a node's own builds; a mirror learns the names of all such images when it next starts",
             ),
             Self::Unvouched => ("only one mirror knows the tag", list),
             Self::Withdrawn => (

@@ -409,7 +409,7 @@ impl ReportScan<'_> {
         }
     }
 
-    /// The images that containerd has pulled past the mirror since this process started.
+    /// The images that containerd has built, loaded or pulled past the mirror since this process started.
     fn unnamed(&self, repositories: &[RepositoryStanding]) -> Vec<Digest> {
         let images = repositories.iter().flat_map(|it| &it.images);
         let known: HashSet<_> = images
@@ -422,6 +422,7 @@ impl ReportScan<'_> {
         let roots = self.roots(self.runtime.manifests.keys());
         roots
             .into_iter()
+            .filter(|root| !self.runtime.dangling.contains(root))
             .filter(is_unnamed)
             .take(MAX_RUNTIME_IMAGES)
             .collect()

@@ -32,6 +32,8 @@ pub struct RuntimeView {
     pub(super) names: HashMap<(Repository, Reference), Option<TagRecord>>,
     /// For each file, the repositories of the named images that have listed it.
     pub(super) listed_by: HashMap<Digest, Vec<Arc<Repository>>>,
+    /// The images that containerd has under no name, such as a host's earlier builds of a tag.
+    pub(super) dangling: Arc<HashSet<Digest>>,
 }
 
 impl RuntimeView {
@@ -53,11 +55,16 @@ impl RuntimeView {
             labels,
             names: HashMap::new(),
             listed_by,
+            dangling: Arc::default(),
         };
         for image in names {
             view.add_name(image);
         }
         view
+    }
+
+    pub fn with_dangling(self, dangling: Arc<HashSet<Digest>>) -> Self {
+        Self { dangling, ..self }
     }
 
     fn add_name(&mut self, image: &RuntimeImage) {
