@@ -1,4 +1,8 @@
 # All values with their defaults. values.schema.json lists the allowed values.
+# "As installed" needs Helm or Flux. Argo CD and `helm template` cannot look into the cluster, and always render a new install.
+
+# default or restricted: see values-restricted.yaml. null: as installed, or else default.
+profile: null
 
 global:
   # Replaces the registry in `image` and `test.image`; their paths, tags and digests stay. It may end in a path.
@@ -125,7 +129,8 @@ hosts:
 nodeLabels: { enabled: true }
 
 # The manager reads how long pods waited for images from the kubelets' events. The RBAC permission covers all events of the cluster.
-pullEvents: { enabled: true }
+# null: on, except in the restricted profile.
+pullEvents: { enabled: null }
 
 # docs/how-to/start-faster.md explains pre-pulling, and the RBAC permissions that it needs.
 # Pre-pulls the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
@@ -162,9 +167,9 @@ unpackPods:
 pins: []
 # Unpacks layers for containerd while they download, so that pods start sooner: see docs/how-to/fast-unpack.md.
 # It adds a container with containerd's socket to each mirror's pod, which amounts to root on the node.
-# The recommended install turns it on. The default is off, so that no upgrade adds that container.
 fastUnpack:
-  enabled: false
+  # null: as installed, so that no upgrade adds that container. On in a new install, except in the restricted profile.
+  enabled: null
   # auto: that of containerd, k3s, RKE2 or k0s.
   containerdSocket: auto
   # No limits: it uses all idle cores during a pull, and a memory limit would count the page cache of the unpacked files.
@@ -284,7 +289,9 @@ controller:
 
 # Seeds read from the registries for the whole cluster. With 0 replicas, mirrors do that for each other.
 seed:
-  replicas: 2
+  # null: as installed. A new install has one for each claim that earlier seeds have left, or else none.
+  # Where that would leave relay.enabled or tagsOnlyFromSeeds without a seed, there are two.
+  replicas: null
   # Empty: four fifths of persistence.size, 8GiB on temporary space, or 80GiB with persistence.enabled=false.
   capacity: ""
   # See mirror.keepFree. Default: 20 on the kubelet's disk, and about 5 on a volume of its own.
@@ -313,7 +320,7 @@ mirror:
   keepData: false
   # Mirrors also trust the CA certificates of their node. The init container copies them from /etc, and the mirror mounts the
   # node's CA bundle, so a CA from update-ca-certificates or update-ca-trust needs no restart. That mount needs
-  # containerd.configure and containerd.certsDir at their defaults.
+  # containerd.configure and containerd.certsDir at their defaults, and the default profile.
   nodeTrustStore: true
   # For public and private content together. store.private_capacity in `settings` gives private content separate space.
   capacity: 20GiB
@@ -347,6 +354,9 @@ mirror:
     # first for every registry. For tags in an outage, it also keeps a directory for each built-in registry and each one in
     # `upstreams`, and for any other while that fails.
     configure: true
+    # These keep containerd in directories of their own, which `auto` covers only if they are mounted. true or false: whether
+    # they are. null: if Helm sees such a node, or if an earlier revision has mounted them for that reason or by this value.
+    distributions: { k3s: null, rke2: null, k0s: null }
     # The directory of hosts.toml files, and the only one that the sidecar can write to. auto: when the pod starts, the init
     # container finds it in /etc/containerd, or in that directory of k3s or RKE2. docs/security.md lists the mounts.
     certsDir: auto

@@ -25,6 +25,8 @@ from samples import NO_SETTINGS, SAMPLES, Sample
 CHART = Path(__file__).resolve().parent.parent / "darner"
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 DEFAULTS = yaml.safe_load((CHART / "values.yaml").read_text())
+# Many samples are for seeds.
+DEFAULTS["seed"]["replicas"] = 2
 PIECES = [*"*./:-_@[] ,=0019aAMmszé", "..", "://", "*.", "/*", ":0", ":65536", "a" * 64]
 RENDER = """
 {{- $rules := include "darner.rules" . | fromJson }}

@@ -1,4 +1,5 @@
 mirror:
   containerd: { certsDir: /etc/containerd/hosts, discardUnpackedLayers: true }
 seed:
+  replicas: 2
   persistence: { temporary: true }

@@ -1,2 +1,3 @@
 gossip: { enabled: true }
 networkPolicy: { enabled: true }
+seed: { replicas: 2 }

@@ -1,3 +1,4 @@
 # A cluster on a network that is trusted.
 identity:
   insecure: true
+seed: { replicas: 2 }

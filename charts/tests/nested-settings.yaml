@@ -3,6 +3,7 @@ mirror:
     limits: { upload: 50MB/s }
     node.labels: { rack: 20000000, generation: 1.5, gpu: true }
 seed:
+  replicas: 2
   settings:
     registry: { unnamed_registries: false }
     store: { keep_free: 0 }

@@ -30,7 +30,7 @@ NO_SETTINGS = r"""(?x)
     | admissionPolicy | podMonitor | alerts | dashboard | networkPolicy | (relay | hosts)\.service | unpackPods\.injectedLabels
     | console\.(host | service | ingress | gateway) | fastUnpack\.(containerdSocket | resources | createPriorityClass | minCores)
     | upstreams\.(password | credentials | ca)\.\w+
-    | mirror\.(hostPath | nodeTrustStore | setupResources | containerd\.(adopt | discardUnpackedLayers | certsDir))
+    | mirror\.(hostPath | nodeTrustStore | setupResources | containerd\.(adopt | discardUnpackedLayers | certsDir | distributions))
     | (manager | seed)\.persistence\.(annotations | storageClass) | manager\.persistence\.(size | temporary)
     | (scheduler | seed | controller)\.replicas
     | (manager | scheduler | seed | mirror | controller)\.
@@ -285,7 +285,9 @@ STORES = [
     Sample("mirror.keepData", [True]),
     Sample("mirror.containerd.root", ["", "/data/$containerd"]),
     Sample("mirror.containerd.configure", [False]),
-    Sample("fastUnpack.enabled", [True]),
+    Sample("fastUnpack.enabled", [True, False]),
+    Sample("profile", ["default", "restricted"]),
+    Sample("profile", ["restricted"], role="manager"),
     Sample("hosts.enabled", [True], role="scheduler"),
     Sample("hosts.address", ["a.example:1", "[fd00::1]:7423"], ["https://a:1"], ["a"], role="manager", given=HOSTS),
     Sample("hosts.seedPort", [1], role="seed", given=HOSTS),

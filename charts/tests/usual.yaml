@@ -16,6 +16,7 @@ scheduler:
   podSecurityContext: { supplementalGroups: [1000680000] }
   securityContext: { privileged: false }
 seed:
+  replicas: 2
   persistence: { size: 120GiB, annotations: { example.com/backup: never } }
   topologySpreadConstraints:
     - { maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway }

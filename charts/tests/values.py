@@ -14,6 +14,9 @@ HERE = Path(__file__).parent
 CHART = HERE.parent / "darner"
 USUAL = f"--values={HERE}/usual.yaml"
 PRODUCTION = f"--values={CHART}/values-production.yaml"
+RESTRICTED = f"--values={CHART}/values-restricted.yaml"
+SEEDS = "--set=seed.replicas=2"
+DISTRIBUTIONS = f"--values={HERE}/all-distributions.yaml"
 MIRROR = "DaemonSet/darner-mirror"
 SEED = "StatefulSet/darner-seed"
 ROLES = {
@@ -48,7 +51,7 @@ def common_metadata_is_everywhere() -> None:
 
 def immutable_fields_stay() -> None:
     after = render(USUAL)
-    for name, before in render().items():
+    for name, before in render(SEEDS).items():
         for field in ("selector", "volumeClaimTemplates", "serviceName"):
             assert before.get("spec", {}).get(field) == after[name].get("spec", {}).get(field), (name, field)
 
@@ -62,7 +65,7 @@ def capacity_follows_the_volume() -> None:
         "persistence.size=1Ti,seed.persistence.enabled=false": "80GiB",
         "capacity=5Gi": "5Gi",
     }.items():
-        settings = render(f"--set=seed.{values}")["ConfigMap/darner-settings"]["data"]["seed.toml"]
+        settings = render(SEEDS, f"--set=seed.{values}")["ConfigMap/darner-settings"]["data"]["seed.toml"]
         assert tomllib.loads(settings)["store"]["capacity"] == expected, (values, settings)
 
 
@@ -123,13 +126,13 @@ def the_relay_is_one_seed_and_all_nodes_of_a_site_use_it() -> None:
     assert [it.get("listen") for it in sections(relay)] == ["[::]:7427", None]
     assert "darner-seed-0" in relay["Service/darner-relay"]["spec"]["selector"].values()
     assert relay["Service/darner-relay"]["metadata"]["annotations"] == {"example.com/pool": "edge"}
-    site = render("--set=relay.address=relay.example.com:7427,relay.keySecret=relay")
+    site = render(SEEDS, "--set=relay.address=relay.example.com:7427,relay.keySecret=relay")
     assert [it["address"] for it in sections(site)] == ["relay.example.com:7427"] * 2
 
 
 def one_proxy_serves_mirrors_and_seeds() -> None:
     def variables(values: str) -> list[list]:
-        objects = render(f"--set={values}")
+        objects = render(SEEDS, f"--set={values}")
         pods = [objects[it]["spec"]["template"]["spec"] for it in (MIRROR, SEED, "Deployment/darner-scheduler")]
         return [[it for it in pod["containers"][0]["env"] if "PROXY" in it["name"].upper()] for pod in pods]
 
@@ -144,7 +147,7 @@ def one_proxy_serves_mirrors_and_seeds() -> None:
 
 def tags_only_from_seeds_is_written_only_if_true() -> None:
     for value, expected in {"true": True, "false": None, "null": None}.items():
-        files = render(f"--set=tagsOnlyFromSeeds={value}")["ConfigMap/darner-settings"]["data"]
+        files = render(SEEDS, f"--set=tagsOnlyFromSeeds={value}")["ConfigMap/darner-settings"]["data"]
         for role in ("mirror", "seed"):
             assert tomllib.loads(files[f"{role}.toml"])["registry"].get("tags_only_from_seeds") == expected, value
 
@@ -159,12 +162,68 @@ def pod_of(workload: dict) -> dict:
     return workload["spec"]["template"]["spec"]
 
 
+def containers_of(objects: dict[str, dict]) -> list[str]:
+    return [it["name"] for it in pod_of(objects[MIRROR])["containers"]]
+
+
+def host_paths(*flags: str) -> list[str]:
+    return [it["hostPath"]["path"] for it in pod_of(render(*flags)[MIRROR])["volumes"] if "hostPath" in it]
+
+
+def only_the_named_distributions_are_mounted() -> None:
+    ordinary = host_paths()
+    assert len(ordinary) <= 15 and not re.search("k0s|k3s|rke2|rancher", str(ordinary)), ordinary
+    for name, prefixes in {
+        "k3s": ("/var/lib/rancher/k3s/", "/run/k3s/"),
+        "rke2": ("/var/lib/rancher/rke2/", "/run/k3s/"),
+        "k0s": ("/var/lib/k0s/", "/run/k0s"),
+    }.items():
+        paths = host_paths(f"--values={CHART}/platforms/{name}.yaml")
+        added = set(paths) - set(ordinary)
+        assert set(ordinary) < set(paths) and all(it.startswith(prefixes) for it in added), added
+        assert all(any(it.startswith(prefix) for it in added) for prefix in prefixes), added
+
+
+def only_containerds_part_of_etc_is_writable() -> None:
+    for flags in ([], [DISTRIBUTIONS], [RESTRICTED], ["--set=mirror.containerd.discardUnpackedLayers=true"]):
+        pod = pod_of(render(*flags)[MIRROR])
+        paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"] if "hostPath" in it}
+        mounts = [it for container in pod["initContainers"] + pod["containers"] for it in container["volumeMounts"]]
+        written = {paths.get(it["name"], "") for it in mounts if not it.get("readOnly")}
+        assert all(it.startswith("/etc/containerd") for it in written if it.startswith("/etc")), written
+
+
+def the_restricted_profile_stays_small_with_other_values() -> None:
+    platforms = [f"--values={it}" for it in (CHART / "platforms").iterdir()]
+    for profile in (RESTRICTED, "--set=profile=restricted"):
+        for flag in (SEEDS, "--set=startupTaint.enabled=true,rollouts.enabled=true", *platforms):
+            objects = render(profile, flag)
+            volumes = [it for it in pod_of(objects[MIRROR])["volumes"] if "hostPath" in it]
+            assert len(volumes) <= 7 and "/run/" not in str(volumes), (flag, volumes)
+            assert "fast-unpack" not in containers_of(objects), flag
+            assert "'events'" not in str([it for it in objects.values() if it["kind"].endswith("Role")]), flag
+    of_k3s = host_paths(RESTRICTED, f"--values={CHART}/platforms/k3s.yaml")
+    assert "/var/lib/rancher/k3s/agent/etc/containerd/certs.d" in of_k3s and "/var/lib/containerd" not in str(of_k3s)
+
+
+def platforms_unpack_only_where_that_works() -> None:
+    for file in (CHART / "platforms").iterdir():
+        unpacks = "fast-unpack" in containers_of(render(f"--values={file}"))
+        assert unpacks == (file.stem not in ("bottlerocket", "openshift")), file
+
+
+def values_that_need_seeds_get_them() -> None:
+    for flag in ("--set=tagsOnlyFromSeeds=true", f"--values={HERE}/relay.yaml"):
+        assert render(flag)[SEED]["spec"]["replicas"] == 2, flag
+    assert SEED not in render("--set=tagsOnlyFromSeeds=true,seed.replicas=0")
+
+
 def nested_keys_equal_dotted_keys() -> None:
     def with_dot(dot: str) -> dict[str, dict]:
         values = [f"{role}.settings.{it.replace('.', dot)}" for role in ROLES for it in typed]
         for setting in ("postgres_url_file", "seal_key_file"):
             values += [f"manager.files.manager{dot}{setting}.{it}" for it in ("secret=s", "key=k")]
-        return render("--set=startupTaint.enabled=true,manager.replicas=2", f"--set={','.join(values)}")
+        return render(SEEDS, "--set=startupTaint.enabled=true,manager.replicas=2", f"--set={','.join(values)}")
 
     scalars = [
         "limits.upload=9007199254740993",
@@ -218,7 +277,7 @@ def a_parent_chart_sets_the_registry_of_every_image() -> None:
 
 
 def openshift_assigns_the_users_of_servers() -> None:
-    objects = render(f"--values={CHART}/platforms/openshift.yaml", "--set=startupTaint.enabled=true")
+    objects = render(f"--values={CHART}/platforms/openshift.yaml", SEEDS, "--set=startupTaint.enabled=true")
     fixed = [name for name, it in objects.items() if re.search("'(runAsUser|runAsGroup|fsGroup)'", str(it))]
     assert fixed == [MIRROR], fixed
     assert pod_of(objects[MIRROR])["securityContext"]["seLinuxOptions"] == {"type": "spc_t"}
@@ -231,7 +290,7 @@ def selinux_confines_mirrors_only_if_the_values_say_so() -> None:
         "--set=mirror.podSecurityContext.seLinuxOptions.level=s0:c1": {"level": "s0:c1"},
         f"--values={CHART}/platforms/bottlerocket.yaml": {},
     }.items():
-        objects = render(flag)
+        objects = render(SEEDS, flag)
         assert pod_of(objects.pop(MIRROR))["securityContext"].get("seLinuxOptions", {}) == expected, flag
         assert "spc_t" not in str(objects), flag
 
@@ -239,10 +298,12 @@ def selinux_confines_mirrors_only_if_the_values_say_so() -> None:
 def the_readme_asks_for_little_and_upgrades_keep_values() -> None:
     root = HERE.parent.parent
     (install,) = re.findall("^helm install .*", (root / "README.md").read_text().replace("\\\n", ""), re.MULTILINE)
-    objects = render(*re.findall(r"--set[ =]\S+", install.replace("--set ", "--set=")))
+    assert "--set" not in install and "--values" not in install, install
+    objects = render()
     claims = [it["spec"]["resources"] for it in objects.values() if it["kind"] == "PersistentVolumeClaim"]
     assert claims == [{"requests": {"storage": "1Gi"}}] and SEED not in objects
-    temporary = render("--set=seed.persistence.temporary=true")[SEED]
+    assert "Service/darner-mirrors" in objects and "fast-unpack" in containers_of(objects)
+    temporary = render(SEEDS, "--set=seed.persistence.temporary=true")[SEED]
     assert "volumeClaimTemplates" not in temporary["spec"]
     assert pod_of(temporary)["volumes"][-1]["emptyDir"] == {"sizeLimit": str(10 << 30)}
     assert len(pod_of(objects[MIRROR])["initContainers"]) == 1
@@ -255,6 +316,7 @@ def gossip_is_on_without_seeds_unless_the_value_says_otherwise() -> None:
     for values, is_on in {
         "seed.replicas=2": False,
         "seed.replicas=0": True,
+        "seed.replicas=null": True,
         "seed.replicas=0,gossip.enabled=false": False,
         "seed.replicas=2,gossip.enabled=true": True,
     }.items():
@@ -310,11 +372,11 @@ def platforms_need_no_directory_in_etc() -> None:
 def long_running_containers_get_only_what_they_need() -> None:
     certs = "/etc/containerd/certs.d"
     for value, expected in {"auto": "/run/darner-mounts/n/darner/containerd/certs.d", certs: certs}.items():
-        pod = pod_of(render("--namespace=n", f"--set=mirror.containerd.certsDir={value}")[MIRROR])
+        pod = pod_of(render("--namespace=n", DISTRIBUTIONS, f"--set=mirror.containerd.certsDir={value}")[MIRROR])
         paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"] if "hostPath" in it}
         mirror, sidecar = (
             [(paths[it["name"]], it.get("readOnly")) for it in container["volumeMounts"] if it["name"] in paths]
-            for container in pod["containers"]
+            for container in pod["containers"][:2]
         )
         needed = ("/var/lib/darner", ".content", "/bundle", "/resolv.conf")
         assert all(path.endswith(needed) for path, _ in mirror), mirror
@@ -334,7 +396,8 @@ def mirrors_read_the_nodes_name_servers() -> None:
     assert {"name": "node-dns", "hostPath": {"path": "/etc/resolv.conf", "type": "FileOrCreate"}} in pod["volumes"]
     assert {"name": "node-dns", "mountPath": path, "readOnly": True} in pod["containers"][0]["volumeMounts"]
     assert f'"{path}"' in (HERE / "../../mirror/upstream/src/name_lookup/node_dns.rs").read_text()
-    assert "node-dns" not in str(render("--set=mirror.nodeTrustStore=false,mirror.containerd.configure=false"))
+    without_etc = "--set=mirror.nodeTrustStore=false,mirror.containerd.configure=false,fastUnpack.enabled=false"
+    assert "node-dns" not in str(render(without_etc))
 
 
 def mirrors_mount_the_nodes_ca_bundle_through_a_link() -> None:
@@ -372,7 +435,7 @@ def fast_unpacking_costs_no_node_its_mirror() -> None:
         "fastUnpack.enabled=true,fastUnpack.createPriorityClass=false": None,
         "fastUnpack.enabled=true,mirror.priorityClassName=own": "own",
     }.items():
-        documents = render("--namespace=n", f"--set={values}")
+        documents = render("--namespace=n", SEEDS, f"--set={values}")
         assert pod_of(documents[MIRROR]).get("priorityClassName") == expected, values
         assert "priorityClassName" not in pod_of(documents[SEED]), values
         classes = {name: it["preemptionPolicy"] for name, it in documents.items() if it["kind"] == "PriorityClass"}
@@ -387,7 +450,7 @@ def fast_unpacking_costs_no_node_its_mirror() -> None:
 
 def only_fast_unpacking_writes_to_containerds_content() -> None:
     for root, count in {"auto": 4, "/data/containerd": 1}.items():
-        pod = pod_of(render(f"--set=fastUnpack.enabled=true,mirror.containerd.root={root}")[MIRROR])
+        pod = pod_of(render(DISTRIBUTIONS, f"--set=mirror.containerd.root={root}")[MIRROR])
         paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"] if it["name"].endswith("-content")}
         assert len(paths) == count, paths
         for container in pod["initContainers"] + pod["containers"]:
@@ -408,7 +471,7 @@ def containerd_is_found_and_explicit_values_keep_their_meaning() -> None:
         (["--set=mirror.containerd.adopt=false"], "'--leave-foreign'"),
         (["--set=mirror.containerd.adopt=true"], "'--adopt'"),
         ([], "'/var/lib/containerd/io."),
-        ([], "'/var/lib/rancher/k3s/agent/containerd/io."),
+        ([DISTRIBUTIONS], "'/var/lib/rancher/k3s/agent/containerd/io."),
         (["--set=mirror.containerd.root=/data"], "'/data/io."),
     ]:
         assert expected in str(render(*flags)[MIRROR]), flags
@@ -462,6 +525,11 @@ the_relay_is_one_seed_and_all_nodes_of_a_site_use_it()
 one_proxy_serves_mirrors_and_seeds()
 tags_only_from_seeds_is_written_only_if_true()
 mirrors_report_events_with_any_runtime()
+only_the_named_distributions_are_mounted()
+only_containerds_part_of_etc_is_writable()
+the_restricted_profile_stays_small_with_other_values()
+platforms_unpack_only_where_that_works()
+values_that_need_seeds_get_them()
 nested_keys_equal_dotted_keys()
 nested_keys_override_dotted_keys()
 commands_in_the_managers_pod_open_its_database()

@@ -2,4 +2,5 @@
 manager:
   persistence: { enabled: false }
 seed:
+  replicas: 2
   persistence: { enabled: false }

@@ -92,7 +92,7 @@ def measure(cluster: Cluster, variant: Variant, name: str) -> tuple[float, float
 def main(cluster: Cluster) -> None:
     create_team()
     run("kubectl", "label", "nodes", "--all", "mirror=yes")
-    values = "seed.replicas=0,fastUnpack.enabled=true,startupTaint.enabled=true,controller.replicas=1"
+    values = "startupTaint.enabled=true,controller.replicas=1"
     helm("install", "--create-namespace", f"--set={values}", "--set-string=mirror.nodeSelector.mirror=yes")
     for image in (PUBLIC_IMAGE, PRIVATE_IMAGE):
         push(image, [cluster.pause, *map(layer, range(LAYERS))], {"Entrypoint": ["/pause"], "User": "65535:65535"})

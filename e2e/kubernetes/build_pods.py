@@ -40,7 +40,7 @@ def build_pods(cluster: Cluster) -> None:
     helm(
         "install",
         "--create-namespace",
-        "--set=manager.persistence.enabled=false,seed.persistence.enabled=false",
+        "--set=manager.persistence.enabled=false",
         f"--set=pods.networks={{{named.pods}}}",
     )
     paths = (f"/v2/{REPOSITORY}/manifests/1", f"/v2/{REPOSITORY}/blobs/{layer}", "/darner/pulls")

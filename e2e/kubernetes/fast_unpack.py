@@ -12,7 +12,7 @@ from starts import TIMEOUT, apply, create_team, pod, team, uninstall
 
 VALUES = [
     # The unoptimised mirror and the control plane share the CPUs with it.
-    "--set=fastUnpack.enabled=true,fastUnpack.minCores=0,withoutServers.enabled=true",
+    "--set=fastUnpack.minCores=0,withoutServers.enabled=true",
     "--set=fastUnpack.resources.requests.cpu=500m",
     # Keeps pulls running for long enough to interrupt them.
     "--set=mirror.settings.limits\\.upstream=4MiB/s",

@@ -10,7 +10,8 @@ from release import CHART, HELM_3, HELM_4
 ROLES = ("manager", "scheduler", "controller", "seed", "mirror")
 # Only the API server's verdict matters, so no pod starts.
 IDLE = [f"--set={role}.nodeSelector.pool=none" for role in ROLES] + [
-    "--set=manager.persistence.enabled=false,seed.persistence.enabled=false,startupTaint.enabled=true"
+    "--set=manager.persistence.enabled=false,seed.persistence.enabled=false,startupTaint.enabled=true",
+    "--set=seed.replicas=2",
 ]
 TWO_MANAGERS = ["--set=manager.replicas=2"] + [
     f"--set=manager.files.manager.{file}.{field}=database"

@@ -10,8 +10,6 @@ from release import helm, kubectl, metric, page_commands, rolled_out, served
 from starts import apply, create_team, darner, team, uninstall, workload
 from without_registry import add_node_with, export_node_images
 
-PUBLIC_NAME = "docker.io/library/shop:1"
-PRIVATE_NAME = f"{PRIVATE}/team/orders:1"
 # The company's registries. Only the second is in the chart's `upstreams`.
 UNNAMED, NAMED = "registry.example.com", "private.example.com"
 LAYER_MEGABYTES = 5
@@ -74,19 +72,25 @@ def apply_and_wait(cluster: Cluster, command: list[str], has_entries: bool) -> N
 
 
 def outage(cluster: Cluster) -> None:
-    """With the README's install, one command lets a new node run a private image in an outage, and one ends that."""
+    """With the default install, one command lets a new node run a private image in an outage, and one ends that."""
     create_team()
-    install = next(it for it in page_commands("README.md") if it[:2] == ["helm", "install"])
-    helm("install", "--create-namespace", *install[install.index("--set") :], *VALUES)
+    helm("install", "--create-namespace", *VALUES)
+    check_outage(cluster, "1")
+    uninstall()
+
+
+def check_outage(cluster: Cluster, tag: str) -> None:
+    """Follows the guide on an installed release. No node may know the tag yet."""
+    public_name, private_name = f"docker.io/library/shop:{tag}", f"{PRIVATE}/team/orders:{tag}"
     status, opening, closing = page_commands("docs/how-to/outages.md")
     old = cluster.nodes[0]
-    names = [PUBLIC_NAME, PRIVATE_NAME]
-    cluster.push(f"registry-1.{PUBLIC_NAME}", LAYER_MEGABYTES)
-    cluster.push(PRIVATE_NAME, LAYER_MEGABYTES)
+    names = [public_name, private_name]
+    cluster.push(f"registry-1.{public_name}", LAYER_MEGABYTES)
+    cluster.push(private_name, LAYER_MEGABYTES)
     run_on(old, names)
     by_digest = sorted({status["imageID"] for status in running_on(old)})
-    wait_for("the forecast of the public image", TIMEOUT, lambda: forecast(PUBLIC_NAME) == ("yes", None))
-    wait_for("the forecast of the private image", TIMEOUT, lambda: forecast(PRIVATE_NAME) == ("no", "not_listed"))
+    wait_for("the forecast of the public image", TIMEOUT, lambda: forecast(public_name) == ("yes", None))
+    wait_for("the forecast of the private image", TIMEOUT, lambda: forecast(private_name) == ("no", "not_listed"))
     assert not re.search("[1-9] seed|no seed", run(*status, check=False))
     node_images = export_node_images(old)
     for registry in (cluster.registry, cluster.private):
@@ -97,7 +101,7 @@ def outage(cluster: Cluster) -> None:
         rolled_out()
         new = add_mirrored_node(cluster, node_images)
         apply_and_wait(cluster, opening, has_entries=True)
-        wait_for("the forecast of the listed image", TIMEOUT, lambda: forecast(PRIVATE_NAME) == ("yes", None))
+        wait_for("the forecast of the listed image", TIMEOUT, lambda: forecast(private_name) == ("yes", None))
         run_on(new, names + by_digest)
         assert sorted({status["imageID"] for status in running_on(new)}) == by_digest
         assert served(new) > 2 * LAYER_MEGABYTES * 1_000_000, "the images have not come through the new node's mirror"
@@ -107,7 +111,7 @@ def outage(cluster: Cluster) -> None:
         further = add_mirrored_node(cluster, node_images)
         place_on(further, names)
         failures = ("get", "events", "--field-selector=reason=Failed", "--output=jsonpath={.items[*].message}")
-        wait_for("the refusal of the private image", TIMEOUT, lambda: PRIVATE_NAME in team(*failures))
+        wait_for("the refusal of the private image", TIMEOUT, lambda: private_name in team(*failures))
         wait_for("the public image", TIMEOUT, lambda: "library/shop" in further.crictl("images"))
         assert "team/orders" not in further.crictl("images")
     finally:
@@ -116,7 +120,6 @@ def outage(cluster: Cluster) -> None:
     team("delete", "deployment/shop")
     cluster.remove_node(new)
     cluster.remove_node(further)
-    uninstall()
 
 
 def directories(node: Node) -> set[str]:
@@ -127,7 +130,7 @@ def company_outage(cluster: Cluster) -> None:
     """In an outage, a new node gets a company's tag: at the first attempt if the chart names its registry, or later."""
     create_team()
     upstream = f"--set=upstreams[0].name={NAMED},upstreams[0].url=https://{NAMED}"
-    helm("install", "--create-namespace", "--set=seed.replicas=0", upstream, *VALUES)
+    helm("install", "--create-namespace", upstream, *VALUES)
     unnamed, named = f"{UNNAMED}/team/billing:1", f"{NAMED}/team/search:1"
     for name in (unnamed, named):
         cluster.push(name, LAYER_MEGABYTES)

@@ -63,7 +63,7 @@ def hosts_beside(cluster: Cluster) -> None:
     uninstall()
     node = cluster.nodes[0]
     values = [
-        "--set=manager.persistence.enabled=false,seed.persistence.enabled=false,fastUnpack.enabled=true",
+        "--set=manager.persistence.enabled=false,seed.persistence.enabled=false",
         f"--set=hosts.enabled=true,hosts.address={node.address}:{NODE_PORT}",
         f"--set=hosts.service.type=NodePort,hosts.service.nodePort={NODE_PORT}",
     ]

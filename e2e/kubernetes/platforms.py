@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster import Cluster, Node, run, wait_for
-from release import HELM_4, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, rolled_out, served
+from release import CHART, HELM_4, OLD_TAG, RESTRICTED, VERSION_0_6, helm, kubectl, released_chart, rolled_out, served
 
 CERTS = "/etc/containerd/certs.d"
 SETTINGS = "/etc/containerd/config.toml"
@@ -50,14 +50,17 @@ class Replica:
     label: str = "replica"
     # A part of the note on a node where fast unpacking cannot work.
     note: str = ""
+    # What a distribution with directories of its own appends to the kubelet's version.
+    version: str = ""
 
 
+K3S = Replica("k3s", of_rancher("k3s"), version="+k3s1")
 REPLICAS = [
     Replica("EKS", config_path(f"{CERTS}:/etc/docker/certs.d") + DISCARDS),
     Replica("minikube", HUB_FILE + DISCARDS),
-    Replica("k3s", of_rancher("k3s")),
-    Replica("RKE2", of_rancher("rke2")),
-    Replica("k0s", moved("/etc/k0s/containerd.toml", "/var/lib/k0s/containerd")),
+    K3S,
+    Replica("RKE2", of_rancher("rke2"), version="+rke2r1"),
+    Replica("k0s", moved("/etc/k0s/containerd.toml", "/var/lib/k0s/containerd"), version="+k0s"),
     Replica("GKE", config_path("") + DISCARDS, "On GKE", "cloud.google.com/gke-nodepool"),
     Replica(
         "Talos",
@@ -137,8 +140,18 @@ def check_pulls(cluster: Cluster, node: Node, replica: Replica) -> None:
     rolled_out()
 
 
+def add_replica(cluster: Cluster, replica: Replica) -> Node:
+    version = run("kubelet", "--version").split()[-1] + replica.version
+    labels = f"--node-labels={replica.label}=true,pool=replicas"
+    return cluster.add_node(labels, f"--version={version}", script=replica.script)
+
+
 def check_replica(cluster: Cluster, replica: Replica, old_chart: Path) -> None:
-    node = cluster.add_node(f"--node-labels={replica.label}=true,pool=replicas", script=replica.script)
+    node = add_replica(cluster, replica)
+    if replica.version:
+        advice = f"Upgrade the chart with platforms/{replica.name.lower()}.yaml"
+        wait_for(f"the warning on {replica.name}", 300, lambda: advice in (runtime_warning(node) or ""))
+        helm("upgrade", ONLY_REPLICAS, program=HELM_4)
     check_pulls(cluster, node, replica)
     helm("upgrade", ONLY_REPLICAS, f"--set=image.tag={OLD_TAG}", chart=old_chart, program=HELM_4)
     wait_for_sidecar(node)
@@ -155,6 +168,27 @@ def platforms(cluster: Cluster) -> None:
     for replica in REPLICAS:
         check_replica(cluster, replica, old_chart)
     uninstall()
+
+
+def platform_values(cluster: Cluster) -> None:
+    """Each platform's values file starts a mirror. On k3s, that file is enough without `lookup`, in both profiles."""
+    alone = "--set=withoutServers.enabled=true,mirror.nodeSelector.pool=replicas"
+    node = add_replica(cluster, K3S)
+    wait_for("the node", 120, lambda: f"{node.name}   Ready" in run("kubectl", "get", "nodes"))
+    for file in sorted((CHART / "platforms").iterdir()):
+        helm("install", "--create-namespace", alone, f"--values={file}", program=HELM_4)
+        wait_for(f"the mirror with {file.name}", 60, lambda: runtime_warning(node) is not None)
+        uninstall()
+    for profile in ([], [RESTRICTED]):
+        manifest = helm("template", alone, f"--values={CHART}/platforms/k3s.yaml", *profile, wait=False)
+        kubectl("apply", "--filename=-", input=manifest)
+        rolled_out()
+        wait_for_sidecar(node)
+        assert is_mirrored(cluster, node), profile
+        wait_for("no warning", 60, lambda: runtime_warning(node) == "")
+    kubectl("delete", "--filename=-", "--cascade=foreground", input=manifest)
+    run("kubectl", "delete", "priorityclass/darner-darner-mirror")
+    cluster.remove_node(node)
 
 
 def changing_node(cluster: Cluster) -> None:
@@ -236,4 +270,4 @@ def nodes_without_mirrors(cluster: Cluster) -> None:
     uninstall()
 
 
-SCENES = [platforms, changing_node, unseen_bypass, nodes_without_mirrors]
+SCENES = [platforms, platform_values, changing_node, unseen_bypass, nodes_without_mirrors]

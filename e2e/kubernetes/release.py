@@ -19,6 +19,8 @@ HELM_3, HELM_4 = TOOLS / "kubernetes/bin/helm", TOOLS / "helm-4/bin/helm"
 # The tag of the image for earlier charts. The first one asks for it.
 OLD_TAG = "0.1.0"
 VERSION_0_6 = "f202e101"
+VERSION_0_7 = "2c04e9b3"
+RESTRICTED = f"--values={CHART}/values-restricted.yaml"
 
 
 def kubectl(*command: str, **options) -> str:

@@ -22,8 +22,10 @@ import outage
 import outside_hosts
 import platforms
 import pod_tokens
+import profiles
 import relay
 import starts
+import upgrades
 import waits
 import without_registry
 from cluster import (
@@ -61,6 +63,7 @@ from release import (
     run_and_roll_out,
     served,
 )
+from volumes import empty_volumes, make_volumes
 
 # The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
@@ -83,13 +86,8 @@ def content(node):
 
 
 def uninstall_with_volumes(cluster: Cluster) -> None:
-    """Leaves no namespace, and empty volumes for the next install."""
     platforms.uninstall()
-    run("kubectl", "delete", "namespace", "darner")
-    run("kubectl", "delete", "persistentvolumes", "--all")
-    for node in cluster.nodes:
-        run("find", node.disk / "var/lib/volumes", "-mindepth", "1", "-delete")
-    make_volumes(cluster)
+    empty_volumes(cluster)
 
 
 @scene
@@ -97,11 +95,12 @@ def without_storage(cluster):
     """Without a default StorageClass the manager needs a choice. Temporary space lasts until the values name a class."""
     refusal = run("helm", "install", "darner", CHART, "--namespace=darner", "--create-namespace", *VALUES, check=False)
     assert "no default StorageClass" in refusal, refusal
-    assert "temporary space" in helm("install", "--create-namespace", "--set=manager.persistence.temporary=true")
+    temporary = "--set=manager.persistence.temporary=true"
+    assert "temporary space" in helm("install", "--create-namespace", temporary, "--set=seed.replicas=2")
     pulls(cluster)
     make_volumes(cluster)
     before = pods()
-    assert "temporary space" in helm("upgrade", "--set=manager.persistence.temporary=true")
+    assert "temporary space" in helm("upgrade", temporary)
     assert pods() == before
     with Pulls("adding volumes", cluster.nodes):
         kubectl("delete", "statefulset", "darner-seed")
@@ -134,7 +133,7 @@ def gitops(cluster):
     run("kubectl", "create", "namespace", "darner")
 
     def manifest():
-        return helm("template", wait=False)
+        return helm("template", "--set=seed.replicas=2", wait=False)
 
     with Pulls("kubectl apply", cluster.nodes):
         kubectl("apply", "--filename=-", input=manifest())
@@ -480,8 +479,10 @@ def private_pulls(cluster):
 @scene
 def install(cluster):
     """A new install reuses the remaining volumes. It mirrors private registries whose certificate only the nodes trust."""
+    claims = kubectl("get", "pvc", "--output=name").count("-seed-")
     with Pulls("helm install", cluster.nodes):
         helm("install", "--create-namespace", "--set=models.enabled=true", *model_pods.VALUES, program=HELM_4)
+    assert upgrades.installed() == upgrades.Install(seeds=claims, unpacks=True), upgrades.installed()
     for node in cluster.nodes:
         platforms.check_confinement(node)
     pulls(cluster, "registry.example.com", "registry.example.com")
@@ -538,6 +539,7 @@ def last_release(cluster: Cluster) -> None:
     assert files() == before
     own.unlink()
     own.parent.rmdir()
+    empty_volumes(cluster)
 
 
 @scene
@@ -555,7 +557,8 @@ def upgrade_from_0_6(cluster: Cluster) -> None:
         starts.uninstall()
 
 
-scenes += [helm_versions.helm_versions, *outage.SCENES, without_registry.imports, relay.relay, build_pods.build_pods]
+scenes += [helm_versions.helm_versions, *upgrades.SCENES, *outage.SCENES, *profiles.SCENES]
+scenes += [without_registry.imports, relay.relay, build_pods.build_pods]
 scenes += platforms.SCENES + waits.SCENES + fast_unpack.SCENES + outside_hosts.SCENES
 scenes += starts.SCENES + giving_way.SCENES + full_disks.SCENES + starts.LAST_SCENES
 
@@ -583,7 +586,7 @@ def disk_pressure(cluster):
     starts.uninstall()
     starts.apply(starts.workload("DaemonSet", "agent", namespace="default", updateStrategy={"type": "OnDelete"}))
     follow = ("--set=rollouts.enabled=true", "--set=controller.replicas=1")
-    helm("install", "--create-namespace", "--set=withoutServers.enabled=true", *follow)
+    helm("install", "--create-namespace", "--set=withoutServers.enabled=true,fastUnpack.enabled=false", *follow)
     run("kubectl", "wait", "--for=condition=Ready", "pod/workload", "--timeout=180s")
     unused = node.data / "containerd/io.containerd.content.v1.content/blobs" / layers["unused"].replace(":", "/")
 
@@ -628,38 +631,6 @@ def disk_pressure(cluster):
         assert f"{node.name}: the node is under disk pressure" in starts.event("agent", "UnpackFailed")
     else:
         print("SKIPPED a rollout under disk pressure: the kubelet's periodic collection of images came first")
-
-
-def make_volumes(cluster):
-    """Creates a default StorageClass, and local volumes in directories of the nodes."""
-    storage = {
-        "apiVersion": "storage.k8s.io/v1",
-        "kind": "StorageClass",
-        "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
-        "provisioner": "kubernetes.io/no-provisioner",
-        "volumeBindingMode": "WaitForFirstConsumer",
-        "allowVolumeExpansion": True,
-    }
-    items = [storage]
-    for node in cluster.nodes:
-        for name in "abc":
-            (node.disk / "var/lib/volumes" / name).mkdir(parents=True, exist_ok=True)
-            host = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node.name]}
-            items.append(
-                {
-                    "apiVersion": "v1",
-                    "kind": "PersistentVolume",
-                    "metadata": {"name": f"{node.name}-{name}"},
-                    "spec": {
-                        "capacity": {"storage": "200Gi"},
-                        "accessModes": ["ReadWriteOnce"],
-                        "storageClassName": "local",
-                        "local": {"path": f"/var/lib/volumes/{name}"},
-                        "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [host]}]}},
-                    },
-                }
-            )
-    kubectl("apply", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
 
 
 def main(wanted):

@@ -26,6 +26,8 @@ RELEASE_VALUES = {
     "upstreams": [{"name": "registry.example.com", "url": "https://registry.example.com"}],
     "manager": {"persistence": {"enabled": False}},
     "seed": {"persistence": {"enabled": False}, "replicas": 1},
+    # These scenes count the kubelets' own pulls and the room on nodes.
+    "fastUnpack": {"enabled": False},
 }
 VALUES_FILE = PLACE / "starts.yaml"
 

@@ -13,8 +13,9 @@ from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_6, helm, kubectl, 
 from starts import TIMEOUT, apply, create_team, darner, events, pod, team, uninstall, wait_until_ready
 
 VALUES = [
-    "--set=seed.persistence.temporary=true,manager.persistence.enabled=false",
-    # For `darner login` in its pod.
+    "--set=seed.replicas=2,seed.persistence.temporary=true,manager.persistence.enabled=false",
+    # The scene turns it on later, and compares.
+    "--set=fastUnpack.enabled=false",
 ]
 KEEP = "--reset-then-reuse-values"
 
@@ -143,7 +144,7 @@ def both_helms_upgrade(cluster: Cluster) -> None:
     """Helm 3 and 4 upgrade version 0.6.0 while nodes pull, and keep its values. A rollback keeps the database."""
     uninstall()
     old = released_chart(VERSION_0_6)
-    values = ["--set=seed.replicas=1,mirror.capacity=3GiB", *VALUES[1:]]
+    values = ["--set=seed.replicas=1,mirror.capacity=3GiB"]
     for program in (HELM_3, HELM_4):
         helm("install", "--create-namespace", f"--set=image.tag={OLD_TAG}", *values, chart=old, program=program)
         # A manager that lacks the permission for events works as before.

@@ -29,6 +29,24 @@ def darner(*command: str, **options) -> str:
     return run(PLACE / "darner", *command, f"--login-file={PLACE}/login.json", **options)
 
 
+def import_last_image(mirror: str, name: str) -> None:
+    """Imports the image that was pushed last. The manager must have no account yet."""
+    forwards = [forward("deployment/darner-manager", 7424), forward(mirror, 7420)]
+    link = re.search(r"http://\S+/setup#\w+", kubectl("logs", "deployment/darner-manager"))[0]
+    darner("login", "--setup", link, input="a long password\n")
+    assert name in darner("import", PLACE / "image", "--name", name)
+    for process in forwards:
+        process.terminate()
+        process.wait()
+
+
+def remove_imports(cluster: Cluster) -> None:
+    """Empties the nodes after an uninstall, as later scenes expect."""
+    for directory in (node.disk / "var/lib/darner" for node in cluster.nodes):
+        (directory / "imports.json").unlink(missing_ok=True)
+        shutil.rmtree(directory / "store", ignore_errors=True)
+
+
 def ctr(node: Node, *command: str) -> None:
     node.run("ctr", "--namespace=k8s.io", "images", *command)
 
@@ -58,7 +76,8 @@ def started_on(cluster: Cluster) -> bool:
 def imports(cluster: Cluster) -> None:
     """With no registry, a DaemonSet of an imported image starts on all nodes, and on a new one after the importer has left."""
     # Without the volumes of earlier scenes, the manager has no account yet.
-    helm("install", "--create-namespace", "--set=manager.persistence.enabled=false,seed.persistence.enabled=false")
+    values = "--set=manager.persistence.enabled=false,seed.replicas=2,seed.persistence.enabled=false"
+    helm("install", "--create-namespace", values)
     importer = cluster.add_node()
     mirror = ("get", "pods", "--selector=app.kubernetes.io/component=mirror", "--output=name")
     mirror += (f"--field-selector=spec.nodeName={importer.name}",)
@@ -70,12 +89,7 @@ def imports(cluster: Cluster) -> None:
     cluster.registry.kill()
     cluster.registry.wait()
     try:
-        forwards = [forward("deployment/darner-manager", 7424), forward(pod, 7420)]
-        link = re.search(r"http://\S+/setup#\w+", kubectl("logs", "deployment/darner-manager"))[0]
-        darner("login", "--setup", link, input="a long password\n")
-        assert NAME in darner("import", PLACE / "image", "--name", NAME)
-        for process in forwards:
-            process.terminate()
+        import_last_image(pod, NAME)
         daemon_set = workload("DaemonSet", "imported", "default", None)
         daemon_set["spec"]["template"]["spec"]["containers"][0]["image"] = NAME
         apply(daemon_set)
@@ -91,7 +105,4 @@ def imports(cluster: Cluster) -> None:
     uninstall()
     directories = [node.disk / "var/lib/darner" for node in cluster.nodes]
     assert any(any(it.glob("store/blobs/sha256/*")) for it in directories), "the uninstall has deleted the import"
-    # Later scenes expect empty nodes.
-    for directory in directories:
-        (directory / "imports.json").unlink(missing_ok=True)
-        shutil.rmtree(directory / "store", ignore_errors=True)
+    remove_imports(cluster)

@@ -6,3 +6,5 @@ mirror:
   containerd:
     # SELinux does not let pods write to /etc/containerd.
     configure: false
+# Fast unpacking does not support enforcing SELinux.
+fastUnpack: { enabled: false }

@@ -5,3 +5,5 @@ mirror:
   containerd:
     configure: false
     root: ""
+# Fast unpacking needs containerd.
+fastUnpack: { enabled: false }

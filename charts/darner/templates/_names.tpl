@@ -9,7 +9,7 @@
 {{/* The roles that there are, as a list in JSON. */}}
 {{- define "darner.roles" -}}
 {{- $roles := .Values.withoutServers.enabled | ternary (list "mirror") (list "manager" "scheduler" "seed" "mirror") -}}
-{{- if not (int .Values.seed.replicas) }}{{ $roles = without $roles "seed" }}{{ end -}}
+{{- if not (int (include "darner.seeds" .)) }}{{ $roles = without $roles "seed" }}{{ end -}}
 {{- if or (.Values.startupTaint).enabled (include "darner.followsRollouts" (list . "controller")) -}}
 {{- $_ := required "the values lack the chart's newer defaults: upgrade with --reset-then-reuse-values" .Values.controller -}}
 {{- $roles = append $roles "controller" -}}
@@ -20,7 +20,7 @@
 {{/* Not empty if mirrors and seeds find each other by gossip while no scheduler is up. */}}
 {{- define "darner.gossips" -}}
 {{- $wanted := (.Values.gossip).enabled -}}
-{{- if or .Values.withoutServers.enabled (kindIs "bool" $wanted | ternary $wanted (not (int .Values.seed.replicas))) }}true{{ end -}}
+{{- if or .Values.withoutServers.enabled (kindIs "bool" $wanted | ternary $wanted (not (int (include "darner.seeds" .)))) }}true{{ end -}}
 {{- end }}
 
 {{/* Not empty for the role that follows rollouts. Call with (list . "role"). */}}
@@ -180,13 +180,14 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- if or $follows $untaints (and (eq $role "manager") (or $labels ($values.unpack).enabled)) }}
 - { apiGroups: [""], resources: [nodes], verbs: [list, watch{{ if $untaints }}, get, patch{{ end }}] }
 {{- end }}
-{{- if or $checksRuntime (and $labels (eq $role "mirror")) $follows $untaints }}
+{{- $reports := or $checksRuntime (and $labels (eq $role "mirror")) $follows $untaints }}
+{{- if and $reports (not (include "darner.isRestricted" (index . 0))) }}
 - { apiGroups: [""], resources: [events], verbs: [create] }
 {{- end }}
 {{- if and (eq $role "manager") (include "darner.joinsWithPodTokens" (index . 0)) }}
 - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
 {{- end }}
-{{- if and (eq $role "manager") ($values.pullEvents).enabled }}
+{{- if and (eq $role "manager") (include "darner.chosen" (list (index . 0) "pullEvents")) }}
 - { apiGroups: [""], resources: [events], verbs: [watch] }
 {{- end }}
 {{- if $follows }}

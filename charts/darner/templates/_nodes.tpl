@@ -1,17 +1,33 @@
 {{/* How the mirrors fit onto the cluster's nodes. */}}
 
+{{/* The distributions whose directories the pods mount, as a list in JSON. */}}
+{{- define "darner.distributions" -}}
+{{ include "darner.chosen" (list . "distributions") | splitList " " | compact | toJson }}
+{{- end }}
+
+{{/* mirror.containerd.certsDir. The restricted profile does not search, which takes four more host paths. */}}
+{{- define "darner.certsDir" -}}
+{{- $value := .Values.mirror.containerd.certsDir -}}
+{{- if and (eq $value "auto") (include "darner.isRestricted" .) -}}
+{{- $directories := include "darner.containerdDirectories" . | fromYaml -}}
+{{ or $directories.k3s $directories.rke2 $directories.containerd }}/certs.d
+{{- else -}}
+{{ $value }}
+{{- end -}}
+{{- end }}
+
 {{/* The directories of containerd's settings in which the sidecar looks without a certsDir: YAML, by the names of their volumes. */}}
 {{- define "darner.containerdDirectories" -}}
 containerd: /etc/containerd
-k3s: /var/lib/rancher/k3s/agent/etc/containerd
-rke2: /var/lib/rancher/rke2/agent/etc/containerd
+{{- range without (include "darner.distributions" . | fromJsonArray) "k0s" }}
+{{ . }}: /var/lib/rancher/{{ . }}/agent/etc/containerd
+{{- end }}
 {{- end }}
 
 {{/* Not empty if mirrors check the sidecar's copy of the settings in /etc/containerd, to warn before the first pull. */}}
 {{- define "darner.watchesContainerd" -}}
-{{- with .Values.mirror.containerd -}}
-{{- if and .configure (or (eq .certsDir "auto") (hasPrefix "/etc/containerd/" .certsDir)) -}}true{{- end -}}
-{{- end -}}
+{{- $certsDir := include "darner.certsDir" . -}}
+{{- if and .Values.mirror.containerd.configure (or (eq $certsDir "auto") (hasPrefix "/etc/containerd/" $certsDir)) -}}true{{- end -}}
 {{- end }}
 
 {{/* Not empty if a mirror's pod has volumes in the node's /etc, which a policy for host paths may forbid. */}}
@@ -22,28 +38,31 @@ rke2: /var/lib/rancher/rke2/agent/etc/containerd
 {{/* The flags that tell the init container and the sidecar where the node's files are. */}}
 {{- define "darner.certsDirFlags" -}}
 - --root=/host
-{{- if eq .Values.mirror.containerd.certsDir "auto" }}
+{{- if eq (include "darner.certsDir" .) "auto" }}
 - --find-certs-dir
 {{- else }}
 - --certs-dir=/host/certs.d
-- --node-certs-dir={{ .Values.mirror.containerd.certsDir }}
+- --node-certs-dir={{ include "darner.certsDir" . }}
 {{- end }}
 {{- if include "darner.watchesContainerd" . }}
 - --copy-to=/run/darner-node/root
 {{- end }}
 {{- end }}
 
-{{/* Where containerd may keep its data: YAML, by short names. Each pod chooses for its node, since Argo CD and
-     `helm template` do not know the distribution. */}}
+{{/* Where containerd may keep its data: YAML, by short names. Each pod chooses for its node. By these names, a mirror
+     sees whether its node's runtime is among them. */}}
 {{- define "darner.containerdRoots" -}}
 {{- with .Values.mirror.containerd.root -}}
 {{- if eq . "auto" -}}
+{{- $distributions := include "darner.distributions" $ | fromJsonArray -}}
+{{- if not (and $distributions (include "darner.isRestricted" $)) }}
 containerd: /var/lib/containerd
-k0s: /var/lib/k0s/containerd
-k3s: /var/lib/rancher/k3s/agent/containerd
-rke2: /var/lib/rancher/rke2/agent/containerd
+{{- end }}
+{{- range $distributions }}
+{{ . }}: {{ eq . "k0s" | ternary "/var/lib/k0s" (printf "/var/lib/rancher/%s/agent" .) }}/containerd
+{{- end }}
 {{- else -}}
-containerd: {{ quote . }}
+custom: {{ quote . }}
 {{- end -}}
 {{- end -}}
 {{- end }}

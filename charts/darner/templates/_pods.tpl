@@ -268,6 +268,6 @@ securityContext:
 where the chart does not look for containerd's directory. */}}
 {{- define "darner.followsTrustStore" -}}
 {{- with .Values.mirror }}
-{{- if and .nodeTrustStore .containerd.configure (eq .containerd.certsDir "auto") }}true{{ end }}
+{{- if and .nodeTrustStore .containerd.configure (eq (include "darner.certsDir" $) "auto") }}true{{ end }}
 {{- end }}
 {{- end }}

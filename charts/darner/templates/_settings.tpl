@@ -91,7 +91,7 @@ pod_{{ $key }} = {{ quote $value }}
 {{- end }}
 {{- if eq $role "manager" }}
 node_labels = {{ ($root.Values.nodeLabels).enabled | default false }}
-{{- if ($root.Values.pullEvents).enabled }}
+{{- if include "darner.chosen" (list $root "pullEvents") }}
 pull_events = true
 {{- end }}
 mirror_daemon_set = "{{ $name }}-mirror"

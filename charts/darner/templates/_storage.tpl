@@ -25,7 +25,7 @@
 {{- $root := index . 0 -}}
 {{- $role := index . 1 -}}
 {{- $values := index $root.Values $role -}}
-{{- $isUnused := ternary (gt (int $values.replicas) 1) (eq (int $values.replicas) 0) (eq $role "manager") -}}
+{{- $isUnused := ternary (gt (int $values.replicas) 1) (eq (include "darner.seeds" $root) "0") (eq $role "manager") -}}
 {{- if or $isUnused $root.Values.withoutServers.enabled (not $values.persistence.enabled) -}}
 none
 {{- else if $values.persistence.temporary -}}

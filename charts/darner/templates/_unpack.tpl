@@ -2,7 +2,7 @@
 
 {{/* Not empty if mirrors' pods have the container. Without mirror.containerd.root, the nodes have another runtime. */}}
 {{- define "darner.fastUnpacks" -}}
-{{- if and (.Values.fastUnpack).enabled .Values.mirror.containerd.root }}true{{ end -}}
+{{- if and (include "darner.chosen" (list . "fastUnpack")) .Values.mirror.containerd.root }}true{{ end -}}
 {{- end }}
 
 {{/* The node's directories that the container mounts at their own paths: YAML, by the names of their volumes. It mounts a
@@ -11,8 +11,13 @@
 {{- $socket := .Values.fastUnpack.containerdSocket | default "auto" -}}
 {{- if eq $socket "auto" -}}
 containerd-socket: /run/containerd
+{{- $distributions := include "darner.distributions" . | fromJsonArray }}
+{{- if has "k0s" $distributions }}
 k0s-socket: /run/k0s
+{{- end }}
+{{- if without $distributions "k0s" }}
 k3s-socket: /run/k3s/containerd
+{{- end }}
 {{- else -}}
 containerd-socket: {{ dir $socket | quote }}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- /* The volumes of the manager and the seeds, under the names that a StatefulSet gives them. So their sizes can be
        changed, which volumeClaimTemplates cannot. */}}
-{{- range $role, $count := dict "manager" 1 "seed" (int .Values.seed.replicas) }}
+{{- range $role, $count := dict "manager" 1 "seed" (int (include "darner.seeds" .)) }}
 {{- if eq (include "darner.storage" (list $ $role)) "volume" }}
 {{- $persistence := (index $.Values $role).persistence }}
 {{- range $index := until $count }}

@@ -16,8 +16,9 @@
 {{- $configures := .Values.mirror.containerd.configure }}
 {{- $copies := or $configures $fastUnpack }}
 {{- $followsTrust := include "darner.followsTrustStore" . }}
+{{- $certsDir := include "darner.certsDir" . }}
 {{- $searched := dict }}
-{{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
+{{- if and $configures (eq $certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
 {{- end }}
 {{- if include "darner.gossips" . }}
@@ -141,7 +142,7 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/darner }
             {{- if or $copies .Values.mirror.nodeTrustStore }}
-            - { name: node-etc, mountPath: /host/etc{{ if not $searched }}, readOnly: true{{ end }} }
+            - { name: node-etc, mountPath: /host/etc, readOnly: true }
             {{- end }}
             {{- if $followsTrust }}
             - { name: trust-store-links, mountPath: /trust-store-links }
@@ -225,8 +226,8 @@ spec:
             {{- if $searched }}
             - { name: node-docker-certs-dir, mountPath: /host/etc/docker/certs.d, readOnly: true }
             {{- end }}
-            {{- else if hasPrefix "/etc/" .certsDir }}
-            - { name: node-certs-dir, mountPath: /host{{ .certsDir }}, readOnly: true }
+            {{- else if hasPrefix "/etc/" $certsDir }}
+            - { name: node-certs-dir, mountPath: /host{{ $certsDir }}, readOnly: true }
             {{- end }}
             - { name: node-certs-dir, mountPath: /host/certs.d }
             - { name: node-authorities, mountPath: /run/darner-node }
@@ -274,10 +275,10 @@ spec:
         - name: node-certs-dir
           hostPath: { path: {{ $links }}/containerd/certs.d, type: "" }
         - name: node-docker-certs-dir
-          hostPath: { path: {{ $links }}/docker/certs.d, type: "" }
+          hostPath: { path: {{ $links }}/etc/docker/certs.d, type: "" }
         {{- else }}
         - name: node-certs-dir
-          hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }
+          hostPath: { path: {{ $certsDir }}, type: DirectoryOrCreate }
         {{- end }}
         {{- end }}
         {{- if $fastUnpack }}

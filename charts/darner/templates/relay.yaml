@@ -1,5 +1,5 @@
 {{- if (.Values.relay).enabled }}
-{{- if or .Values.withoutServers.enabled (eq (int .Values.seed.replicas) 0) }}
+{{- if not (int (include "darner.seeds" .)) }}
 {{- fail "the relay is a seed: set seed.replicas to 1 or more, and leave withoutServers off" }}
 {{- end }}
 {{- $service := .Values.relay.service | default dict }}

@@ -1,4 +1,4 @@
-{{- if and (not .Values.withoutServers.enabled) (gt (int .Values.seed.replicas) 0) }}
+{{- if int (include "darner.seeds" .) }}
 {{- $name := printf "%s-seed" (include "darner.name" .) }}
 {{- $hasVolume := eq (include "darner.storage" (list . "seed")) "volume" }}
 {{- $there := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
@@ -24,7 +24,7 @@ metadata:
   {{- include "darner.metadata" (list . "seed" .Values.seed) | nindent 2 }}
 spec:
   {{- with pick .Values.seed "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
-  replicas: {{ .Values.seed.replicas }}
+  replicas: {{ include "darner.seeds" . }}
   podManagementPolicy: Parallel
   updateStrategy: {{- include "darner.strategy" (list .Values.seed.updateStrategy (dict "partition" 0)) | nindent 4 }}
   serviceName: {{ $name }}

@@ -9,7 +9,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "darner.name" . }}-settings
-  {{- include "darner.metadata" (list . "settings") | nindent 2 }}
+  {{- include "darner.metadata" (list . "settings" (dict "annotations" (dict "darner/chosen" (include "darner.record" .)))) | nindent 2 }}
 data:
   {{- range $role := include "darner.roles" . | fromJsonArray }}
   {{ $role }}.toml: |

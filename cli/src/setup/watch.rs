@@ -3,6 +3,7 @@
 //! On a host, it checks the files that `darner setup` wrote; with root privileges it restores those
 //! that were removed. In a [`pod`], the node's runtime is expected to use the mirror, however it was configured.
 
+mod mounts;
 mod new_images;
 mod pod;
 mod verdict;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use darner_service::telemetry::with_causes;
+use rustix::fs::{Access, access};
 
 use crate::certs_dir::CertsDirArgs;
 use crate::node_copy;
@@ -19,8 +20,9 @@ use crate::runtimes::containerd::DOCKER_CERTS_DIR;
 #[cfg(test)]
 mod tests;
 
-/// The last part of the paths of both volumes.
+/// The last part of the path of the volume that the sidecar writes.
 const CERTS: &str = "certs.d";
+const ETC: &str = "/etc";
 
 /// Prepare the node's files for containers that do not mount its /etc
 ///
@@ -32,8 +34,8 @@ pub struct NodeFilesArgs {
     /// Copy containerd's settings and CA certificates here, without credentials; may be repeated
     #[arg(long, value_name = "DIR", required = true)]
     pub(crate) copy_to: Vec<PathBuf>,
-    /// Create the found directory, and link DIR/containerd/certs.d to it. Do the same for /etc/docker/certs.d and
-    /// DIR/docker/certs.d, if containerd reads that too
+    /// Create the found directory, and link DIR/containerd/certs.d to it. Link DIR/etc/docker/certs.d to
+    /// /etc/docker/certs.d, if containerd reads that too
     #[arg(long, value_name = "DIR", requires = "find_certs_dir")]
     pub(crate) links: Option<PathBuf>,
 }
@@ -78,36 +80,54 @@ impl NodeFilesArgs {
     /// The error says why the sidecar gets no directory to write to.
     fn link(&self, links: &Path) -> Result<(), String> {
         let name = self.directory.name_on_node();
-        let own = self.create(&name, name.parent().unwrap_or(&name));
-        let mut later = self.directory.later_roots().into_iter();
-        let docker = later.find(|it| it.path == Path::new(DOCKER_CERTS_DIR));
-        let docker = docker.and_then(|it| self.create(&it.path, "/etc".as_ref()).ok());
+        let own = self.create(&name);
         let mut tree = OwnedTree::default();
-        for (volume, target) in [("/containerd", own.clone().ok()), ("/docker", docker)] {
-            let path = Path::new(volume).join(CERTS);
-            match target {
-                // Through a link to the parent, the runtime can create a removed directory again.
-                Some(mut target) if target.ends_with(CERTS) => {
-                    target.pop();
-                    tree.insert(volume.into(), TreeEntry::Link(target));
-                }
-                Some(target) => tree.insert(path, TreeEntry::Link(target)),
-                None => tree.insert(path, TreeEntry::Directory),
+        let volume = Path::new("/containerd");
+        match own.clone() {
+            // Through a link to the parent, the runtime can create a removed directory again.
+            Ok(mut target) if target.ends_with(CERTS) => {
+                target.pop();
+                tree.insert(volume.into(), TreeEntry::Link(target));
             }
+            Ok(target) => tree.insert(volume.join(CERTS), TreeEntry::Link(target)),
+            Err(_) => tree.insert(volume.join(CERTS), TreeEntry::Directory),
         }
+        let (path, entry) = self.docker_volume(own.as_deref().ok());
+        tree.insert(path.into(), entry);
         tree.write(links).map_err(|error| with_causes(&error))?;
         own.map(drop)
     }
 
-    /// Creates a directory of the node that must be below `within`, and returns its path without links.
-    fn create(&self, directory: &Path, within: &Path) -> Result<PathBuf, String> {
-        let node = self.directory.node();
-        let real = |path| node.trace(path).map(|(real, _)| real);
-        let (target, _) = real(directory)
-            .zip(real(within))
-            .filter(|(target, within)| target.starts_with(within) && target != within)
+    /// The entry behind the sidecar's read-only mount of Docker's directory. `own` is the directory that the sidecar writes.
+    ///
+    /// Docker's directory is often missing until an operator adds a CA, and this container cannot write to `/etc`. So the link
+    /// leads to `/etc`, where the runtime creates the directory for the mount. On a read-only node that would fail the sidecar.
+    fn docker_volume(&self, own: Option<&Path>) -> (&'static str, TreeEntry) {
+        let (node, docker) = (self.directory.node(), Path::new(DOCKER_CERTS_DIR));
+        let later = self.directory.later_roots();
+        let is_read = later.iter().any(|it| it.path == docker);
+        let is_writable = own.is_some_and(|it| access(node.resolve(it), Access::WRITE_OK).is_ok());
+        match self.real_path(docker, ETC.as_ref()).filter(|_| is_read) {
+            Some(real) if real == docker && is_writable => (ETC, TreeEntry::Link(ETC.into())),
+            Some(real) if node.exists(&real) => (DOCKER_CERTS_DIR, TreeEntry::Link(real)),
+            _ => (DOCKER_CERTS_DIR, TreeEntry::Directory),
+        }
+    }
+
+    /// Creates a directory of the node that must stay below its parent, and returns its path without links.
+    fn create(&self, directory: &Path) -> Result<PathBuf, String> {
+        let target = self
+            .real_path(directory, directory.parent().unwrap_or(directory))
             .ok_or("the directory is a link, which needs mirror.containerd.certsDir")?;
-        std::fs::create_dir_all(node.resolve(&target)).map_err(|error| error.kind().to_string())?;
+        std::fs::create_dir_all(self.directory.node().resolve(&target))
+            .map_err(|error| error.kind().to_string())?;
         Ok(target)
+    }
+
+    /// A directory's path on the node without links; `None` unless that is below `within`.
+    fn real_path(&self, directory: &Path, within: &Path) -> Option<PathBuf> {
+        let node = self.directory.node();
+        let (real, within) = (node.trace(directory)?.0, node.trace(within)?.0);
+        (real.starts_with(&within) && real != within).then_some(real)
     }
 }

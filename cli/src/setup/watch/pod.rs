@@ -18,6 +18,7 @@ use darner_setup::{HostRoot, advice_for_node, why_node_bypasses};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::mounts::unmounted_runtime;
 use super::new_images::{NewImages, of_registry};
 use super::verdict::{NodeEvidence, RuntimeVerdict};
 use super::{CHECK_INTERVAL, log_runtime};
@@ -134,7 +135,10 @@ impl PodWatch {
         let listed = &self.status.images;
         let pulls = self.images.update(listed, system_time(), stored_at);
         let unserved = unserved(&self.mirror, &listed.concat()).await;
+        let content = self.content.as_deref();
+        let unmounted = content.and_then(|it| unmounted_runtime(&self.status, it));
         let mut evidence = self.evidence.lock();
+        evidence.unmounted = unmounted;
         (evidence.pulls, evidence.unserved) = (pulls, unserved);
         evidence.advice = advice_for_node(&self.status);
     }

@@ -25,6 +25,8 @@ pub(super) struct NodeEvidence {
     pub(super) pulls: BTreeMap<RegistryName, SystemTime>,
     /// Registries of the node's images that the mirror does not serve.
     pub(super) unserved: BTreeSet<RegistryName>,
+    /// The warning if the pod lacks the directories of the node's runtime. No request of the runtime ends it.
+    pub(super) unmounted: Option<String>,
     pub(super) advice: String,
 }
 
@@ -56,6 +58,9 @@ impl NodeEvidence {
     }
 
     pub(super) fn runtime(&self, requests: &RuntimeRequests, now: SystemTime) -> RuntimeVerdict {
+        if let Some(warning) = &self.unmounted {
+            return RuntimeVerdict::Bypassed(warning.clone());
+        }
         let is_silent_since = |time: SystemTime| requests.last() < Some(time);
         let missed: Vec<_> = self.missed(requests).collect();
         let has_bypassed = missed.iter().any(|(_, time)| is_silent_since(*time));

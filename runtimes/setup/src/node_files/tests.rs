@@ -102,27 +102,53 @@ fn the_copy_has_the_meaning_of_the_nodes_files_and_no_credential() {
 #[test]
 fn links_follow_config_path_and_replace_those_of_an_earlier_pod() {
     let (node, pod) = (Sandbox::new(&[]), tempfile::tempdir().unwrap());
-    let links = HostRoot::new(pod.path().join("links"));
-    for (directories, expected) in [
+    let link = |name: &str| pod.path().join("links").join(name).read_link().ok();
+    for (directories, (name, target), own, etc) in [
         (
             "/etc/containerd/certs.d:/etc/docker/certs.d",
-            ["/etc/containerd/certs.d", DOCKER_CERTS_DIR],
+            ("containerd", "/etc/containerd"),
+            "/etc/containerd/certs.d",
+            Some("/etc"),
         ),
         (
             "/etc/containerd/hosts",
-            ["/etc/containerd/hosts", "/docker/certs.d"],
+            ("containerd/certs.d", "/etc/containerd/hosts"),
+            "/etc/containerd/hosts",
+            None,
         ),
         (
             "/etc/containerd",
-            ["/etc/containerd/certs.d", "/docker/certs.d"],
+            ("containerd", "/etc/containerd"),
+            "/etc/containerd/certs.d",
+            None,
         ),
     ] {
         node.write(CONFIG, &config(directories));
         command(&node, pod.path()).run();
-        let found = ["/containerd/certs.d", "/docker/certs.d"]
-            .map(|it| links.trace(it.as_ref()).unwrap().0);
-        assert_eq!(found, expected.map(PathBuf::from));
-        assert!(node.path(expected[0]).is_dir());
+        assert_eq!(link(name), Some(target.into()));
+        assert!(node.path(own).is_dir());
+        assert_eq!(link("etc"), etc.map(PathBuf::from));
+        assert!(etc.is_some() || pod.path().join("links/etc/docker/certs.d").is_dir());
+        assert!(!node.path("/etc/docker").exists());
+    }
+}
+
+#[test]
+fn dockers_directory_is_followed_only_within_etc() {
+    for (target, expected) in [("/etc/own", Some("/etc/own")), ("/srv/own", None)] {
+        let node = Sandbox::new(&[
+            (
+                CONFIG,
+                &config("/etc/containerd/certs.d:/etc/docker/certs.d"),
+            ),
+            ("/etc/docker/daemon.json", "{}"),
+            (&format!("{target}/a.test/ca.crt"), PEM),
+        ]);
+        symlink(target, node.path(DOCKER_CERTS_DIR)).unwrap();
+        let pod = tempfile::tempdir().unwrap();
+        command(&node, pod.path()).run();
+        let volume = pod.path().join("links/etc/docker/certs.d");
+        assert_eq!(volume.read_link().ok(), expected.map(PathBuf::from));
     }
 }
 

@@ -1,0 +1,4 @@
+# refused: 'k8s'
+mirror:
+  containerd:
+    distributions: { k8s: true }

@@ -1,1 +1,0 @@
-fastUnpack: { enabled: true }

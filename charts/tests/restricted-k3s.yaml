@@ -1,0 +1,4 @@
+profile: restricted
+mirror:
+  containerd:
+    distributions: { k3s: true }

@@ -1,0 +1,2 @@
+seed: { replicas: 2 }
+fastUnpack: { enabled: false }
