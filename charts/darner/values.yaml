@@ -339,8 +339,8 @@ mirror:
   setupResources:
     requests: { cpu: 10m, memory: 16Mi }
     limits: { memory: 64Mi }
-  # With system-node-critical, a node under pressure does not evict its mirror. Some clusters, GKE among them, start such
-  # pods outside kube-system only if a ResourceQuota allows it.
+  # With system-node-critical, a full node makes room for its mirror, and a node under pressure does not evict it. Some
+  # clusters, GKE among them, start such pods outside kube-system only if a ResourceQuota allows it.
   priorityClassName: ""
   # On a full node a mirror stays Pending. `helm upgrade` adds such mirrors to maxUnavailable, so that they block no rollout.
   updateStrategy:

@@ -1,6 +1,8 @@
 """Checks what single values do to the rendered chart. The argument is Helm's path."""
 
+import itertools
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -312,6 +314,13 @@ def the_readme_asks_for_little_and_upgrades_keep_values() -> None:
             assert "--reset-then-reuse-values" in upgrade, (page, upgrade)
 
 
+def the_guides_upgrades_are_valid() -> None:
+    for page in [CHART / "README.md", *(HERE / "../../docs").rglob("*.md")]:
+        for upgrade in re.findall("^ *helm upgrade .*", page.read_text().replace("\\\n", ""), re.MULTILINE):
+            values = [f"--set={value}" for flag, value in itertools.pairwise(shlex.split(upgrade)) if flag == "--set"]
+            assert "fast-unpack" in containers_of(render(*values)), upgrade
+
+
 def gossip_is_on_without_seeds_unless_the_value_says_otherwise() -> None:
     for values, is_on in {
         "seed.replicas=2": False,
@@ -537,6 +546,7 @@ a_parent_chart_sets_the_registry_of_every_image()
 openshift_assigns_the_users_of_servers()
 selinux_confines_mirrors_only_if_the_values_say_so()
 the_readme_asks_for_little_and_upgrades_keep_values()
+the_guides_upgrades_are_valid()
 gossip_is_on_without_seeds_unless_the_value_says_otherwise()
 only_an_operator_writes_the_configmap_for_outages()
 only_pull_events_let_the_manager_read_events()

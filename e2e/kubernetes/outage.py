@@ -82,7 +82,7 @@ def outage(cluster: Cluster) -> None:
 def check_outage(cluster: Cluster, tag: str) -> None:
     """Follows the guide on an installed release. No node may know the tag yet."""
     public_name, private_name = f"docker.io/library/shop:{tag}", f"{PRIVATE}/team/orders:{tag}"
-    status, opening, closing = page_commands("docs/how-to/outages.md")
+    status, opening, closing = (it for it in page_commands("docs/how-to/outages.md") if it[0] == "kubectl")
     old = cluster.nodes[0]
     names = [public_name, private_name]
     cluster.push(f"registry-1.{public_name}", LAYER_MEGABYTES)

@@ -148,7 +148,9 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end -}}
 {{- if eq (index . 1) "manager" -}}
 {{- $name := include "darner.name" (index . 0) -}}
-{{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets" "statefulsets") "resourceNames" (list (print $name "-mirror") (print $name "-seed")) "verbs" (list "get")) -}}
+{{- range $resource, $role := dict "daemonsets" "mirror" "statefulsets" "seed" -}}
+{{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list $resource) "resourceNames" (list (print $name "-" $role)) "verbs" (list "get")) -}}
+{{- end -}}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "pods") "verbs" (list "get" "list" "watch")) -}}
 {{- end -}}
 {{ with $rules }}{{ toJson . }}{{ end }}
