@@ -80,6 +80,7 @@ def values_reach_their_fields() -> None:
     claim = objects["PersistentVolumeClaim/data-darner-seed-0"]
     assert claim["spec"]["resources"]["requests"]["storage"] == "120Gi"
     assert {"helm.sh/resource-policy", "example.com/backup"} <= claim["metadata"]["annotations"].keys()
+    assert claim["metadata"]["annotations"]["argocd.argoproj.io/sync-options"] == "Prune=false,Delete=false"
     assert "--owner=1000680000:65532" in str(objects["DaemonSet/darner-mirror"])
     assert "ConfigMap/darner-extra" in objects
     for key, value in yaml.safe_load((HERE / "usual.yaml").read_text())["scheduler"].items():
