@@ -5,15 +5,11 @@ import platforms
 from cluster import PRIVATE, Cluster, run, wait_for
 from fast_unpack import record
 from release import RESTRICTED, helm, kubectl, served
-from starts import TIMEOUT, create_team, darner, node_states, team, uninstall
+from starts import TIMEOUT, create_team, darner, node_states, team, uninstall, wait_until_healthy
 from upgrades import ONE_VALUE, Install, host_paths, installed
 from volumes import empty_volumes
 
 NO_VOLUME = "--set=manager.persistence.enabled=false"
-
-
-def wait_until_healthy() -> None:
-    wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
 
 
 def check_sharing(cluster: Cluster, tag: str) -> None:
@@ -70,8 +66,9 @@ def unmounted_runtime(cluster: Cluster) -> None:
     status = darner("status", check=False)
     assert any(node.name in line and warning in line for line in status.splitlines()), status
     helm("upgrade", "--reset-then-reuse-values")
+    # The replica's containerd does not report k3s's version, so its mirror doubts the settings until the first pull.
+    platforms.check_pulls(cluster, node, platforms.K3S)
     wait_until_healthy()
-    assert platforms.is_mirrored(cluster, node)
     cluster.remove_node(node)
     uninstall()
 

@@ -116,6 +116,14 @@ def wait_until_ready(*names: str) -> None:
     team("wait", "pods", *names, "--for=condition=Ready", f"--timeout={TIMEOUT * 2}s")
 
 
+def wait_until_healthy() -> None:
+    try:
+        wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
+    except TimeoutError as error:
+        error.add_note(darner("status", check=False))
+        raise
+
+
 def image_ids(node: Node) -> dict[str, str]:
     """The images of the node's runtime, by name."""
     output = node.crictl("images", "--output=json")

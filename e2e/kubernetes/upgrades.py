@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import Cluster, run, wait_for
+from cluster import Cluster, run
 from endless_pulls import Pulls
 from helm_versions import ROLES
 from release import (
@@ -19,7 +19,7 @@ from release import (
     released_chart,
     run_and_roll_out,
 )
-from starts import TIMEOUT, darner, uninstall
+from starts import darner, uninstall, wait_until_healthy
 from volumes import empty_volumes
 from without_registry import import_last_image, remove_imports
 
@@ -173,7 +173,7 @@ def kept_values(cluster: Cluster) -> None:
 
 
 def check_import(cluster: Cluster, name: str) -> None:
-    wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
+    wait_until_healthy()
     assert name in darner("images", "--imported")
     for node in cluster.nodes:
         node.pull(name)

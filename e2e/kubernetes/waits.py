@@ -10,7 +10,18 @@ import image
 from cluster import PLACE, Cluster, Node, push, run, wait_for
 from endless_pulls import Pulls
 from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, run_and_roll_out, served
-from starts import TIMEOUT, apply, create_team, darner, events, pod, team, uninstall, wait_until_ready
+from starts import (
+    TIMEOUT,
+    apply,
+    create_team,
+    darner,
+    events,
+    pod,
+    team,
+    uninstall,
+    wait_until_healthy,
+    wait_until_ready,
+)
 
 VALUES = [
     "--set=seed.replicas=2,seed.persistence.temporary=true,manager.persistence.enabled=false",
@@ -157,7 +168,7 @@ def both_helms_upgrade(cluster: Cluster) -> None:
         )
         check_helm_test(cluster, program)
         assert "TOOK" in darner("pulls")
-        wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
+        wait_until_healthy()
         assert ("permission to watch events" in kubectl("logs", "deployment/darner-manager")) == bool(denied)
         account = f"before-rollback-{time.monotonic_ns()}"
         darner("user", "create", account, input="a password for this scene\n")
