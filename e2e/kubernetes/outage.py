@@ -1,13 +1,13 @@
 """The scenes of docs/how-to/outages.md: a cluster that grows while its registries are down."""
 
 import json
-import re
 import subprocess
 import time
 
 from cluster import PRIVATE, Cluster, Node, run, wait_for
 from release import helm, kubectl, metric, page_commands, rolled_out, served
 from starts import apply, create_team, darner, team, uninstall, workload
+from volumes import empty_volumes
 from without_registry import add_node_with, export_node_images
 
 # The company's registries. Only the second is in the chart's `upstreams`.
@@ -74,6 +74,7 @@ def apply_and_wait(cluster: Cluster, command: list[str], has_entries: bool) -> N
 def outage(cluster: Cluster) -> None:
     """With the default install, one command lets a new node run a private image in an outage, and one ends that."""
     create_team()
+    empty_volumes(cluster)
     helm("install", "--create-namespace", *VALUES)
     check_outage(cluster, "1")
     uninstall()
@@ -91,7 +92,7 @@ def check_outage(cluster: Cluster, tag: str) -> None:
     by_digest = sorted({status["imageID"] for status in running_on(old)})
     wait_for("the forecast of the public image", TIMEOUT, lambda: forecast(public_name) == ("yes", None))
     wait_for("the forecast of the private image", TIMEOUT, lambda: forecast(private_name) == ("no", "not_listed"))
-    assert not re.search("[1-9] seed|no seed", run(*status, check=False))
+    assert not kubectl("get", "statefulsets", "--output=name") and "no seed" not in run(*status, check=False)
     node_images = export_node_images(old)
     for registry in (cluster.registry, cluster.private):
         registry.kill()
