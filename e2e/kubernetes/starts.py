@@ -26,6 +26,8 @@ RELEASE_VALUES = {
     "upstreams": [{"name": "registry.example.com", "url": "https://registry.example.com"}],
     "manager": {"persistence": {"enabled": False}},
     "seed": {"persistence": {"enabled": False}, "replicas": 1},
+    # These scenes count the kubelets' own pulls and the room on nodes.
+    "fastUnpack": {"enabled": False},
 }
 VALUES_FILE = PLACE / "starts.yaml"
 
@@ -112,6 +114,14 @@ def event(name: str, reason: str, count: int = 1) -> str:
 
 def wait_until_ready(*names: str) -> None:
     team("wait", "pods", *names, "--for=condition=Ready", f"--timeout={TIMEOUT * 2}s")
+
+
+def wait_until_healthy() -> None:
+    try:
+        wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
+    except TimeoutError as error:
+        error.add_note(darner("status", check=False))
+        raise
 
 
 def image_ids(node: Node) -> dict[str, str]:

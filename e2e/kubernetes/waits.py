@@ -10,11 +10,23 @@ import image
 from cluster import PLACE, Cluster, Node, push, run, wait_for
 from endless_pulls import Pulls
 from release import HELM_3, HELM_4, IMAGE, OLD_TAG, VERSION_0_6, helm, kubectl, released_chart, run_and_roll_out, served
-from starts import TIMEOUT, apply, create_team, darner, events, pod, team, uninstall, wait_until_ready
+from starts import (
+    TIMEOUT,
+    apply,
+    create_team,
+    darner,
+    events,
+    pod,
+    team,
+    uninstall,
+    wait_until_healthy,
+    wait_until_ready,
+)
 
 VALUES = [
-    "--set=seed.persistence.temporary=true,manager.persistence.enabled=false",
-    # For `darner login` in its pod.
+    "--set=seed.replicas=2,seed.persistence.temporary=true,manager.persistence.enabled=false",
+    # The scene turns it on later, and compares.
+    "--set=fastUnpack.enabled=false",
 ]
 KEEP = "--reset-then-reuse-values"
 
@@ -143,7 +155,7 @@ def both_helms_upgrade(cluster: Cluster) -> None:
     """Helm 3 and 4 upgrade version 0.6.0 while nodes pull, and keep its values. A rollback keeps the database."""
     uninstall()
     old = released_chart(VERSION_0_6)
-    values = ["--set=seed.replicas=1,mirror.capacity=3GiB", *VALUES[1:]]
+    values = ["--set=seed.replicas=1,mirror.capacity=3GiB"]
     for program in (HELM_3, HELM_4):
         helm("install", "--create-namespace", f"--set=image.tag={OLD_TAG}", *values, chart=old, program=program)
         # A manager that lacks the permission for events works as before.
@@ -156,7 +168,7 @@ def both_helms_upgrade(cluster: Cluster) -> None:
         )
         check_helm_test(cluster, program)
         assert "TOOK" in darner("pulls")
-        wait_for("a healthy cluster", TIMEOUT, lambda: darner("status", "--quiet", check=False).strip() == "ok")
+        wait_until_healthy()
         assert ("permission to watch events" in kubectl("logs", "deployment/darner-manager")) == bool(denied)
         account = f"before-rollback-{time.monotonic_ns()}"
         darner("user", "create", account, input="a password for this scene\n")
