@@ -405,7 +405,7 @@ def mirrors_read_the_nodes_name_servers() -> None:
     pod = pod_of(render()[MIRROR])
     assert {"name": "node-dns", "hostPath": {"path": "/etc/resolv.conf", "type": "FileOrCreate"}} in pod["volumes"]
     assert {"name": "node-dns", "mountPath": path, "readOnly": True} in pod["containers"][0]["volumeMounts"]
-    assert f'"{path}"' in (HERE / "../../mirror/upstream/src/name_lookup/node_dns.rs").read_text()
+    assert f'"{path}"' in (HERE / "../../mirror/fetch/upstream/src/name_lookup/node_dns.rs").read_text()
     without_etc = "--set=mirror.nodeTrustStore=false,mirror.containerd.configure=false,fastUnpack.enabled=false"
     assert "node-dns" not in str(render(without_etc))
 

@@ -12,9 +12,9 @@ use std::process::ExitCode;
 
 use clap::{Arg, Command, CommandFactory as _, ValueHint};
 use clap_complete::{ArgValueCompleter, CompletionCandidate, Shell};
+use darner_cli_client::output::result;
 
 use crate::Cli;
-use crate::run::result;
 
 const COMPLETE_FILES: u8 = 10;
 /// The id of the candidate that stands for all file names.

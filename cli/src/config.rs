@@ -5,20 +5,22 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::{Subcommand, ValueEnum};
+use darner_cli_client::output;
+use darner_cli_client::output::OutputFormat;
 use darner_mirror_upstream::credentials_warning;
 use darner_proto::id::Role as Member;
 use darner_service::access::check_directory;
-use darner_service::config::{
+use darner_service::telemetry::with_causes;
+use darner_service_directory::Directory;
+use darner_service_identity::listener::try_bind;
+use darner_service_identity::{CertificateSource, ProcessIdentity};
+use darner_service_settings::Settings;
+use darner_service_settings::config::{
     self, CheckedSettings, GivenSetting, ProcessCommand, SettingFault, StartFault,
 };
-use darner_service::directory::Directory;
-use darner_service::identity::{CertificateSource, ProcessIdentity};
-use darner_service::listener::try_bind;
-use darner_service::settings::Settings;
-use darner_service::telemetry::with_causes;
 use serde_json::json;
 
-use crate::run::{self, OutputFormat, RoleArgs};
+use crate::run::{self, RoleArgs};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigCommand {
@@ -86,7 +88,7 @@ impl ConfigCommand {
         let printed = match (output, &checked) {
             (OutputFormat::Text, Ok(_)) => {
                 for warning in &warnings {
-                    run::say(format_args!("warning: {warning}"));
+                    output::say(format_args!("warning: {warning}"));
                 }
                 let verdict = if warnings.is_empty() {
                     "nothing is wrong with these settings"
@@ -94,10 +96,10 @@ impl ConfigCommand {
                     "the process starts with these settings, but see the warnings"
                 };
                 let lines: String = given.iter().map(setting_as_line).collect();
-                run::result(format_args!("{lines}{verdict}\n"))
+                output::result(format_args!("{lines}{verdict}\n"))
             }
             (OutputFormat::Text, Err(error)) => {
-                run::say_lines(format_args!("{error}"));
+                output::say_lines(format_args!("{error}"));
                 ExitCode::SUCCESS
             }
             (OutputFormat::Json, _) => {
@@ -114,10 +116,10 @@ impl ConfigCommand {
                 if !warnings.is_empty() {
                     report["warnings"] = json!(warnings);
                 }
-                run::result(format_args!("{report}\n"))
+                output::result(format_args!("{report}\n"))
             }
         };
-        checked.map_or(ExitCode::from(run::USAGE), |_| printed)
+        checked.map_or(ExitCode::from(output::USAGE), |_| printed)
     }
 }
 
@@ -177,7 +179,7 @@ pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<
         faults.extend(StartFault::of("data_dir", Directory::check(settings, role)));
     }
     if matches!(command, ProcessCommand::Manager | ProcessCommand::Up) {
-        faults.extend(darner_manager::server::start_faults(settings));
+        faults.extend(darner_manager_server::start_faults(settings));
     }
     if matches!(command, ProcessCommand::Mirror | ProcessCommand::Up) {
         faults.extend(darner_mirror::server::start_faults(settings));

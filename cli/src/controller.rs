@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::ensure;
-use darner_manager::kubernetes::start_controller;
-use darner_service::config::ProcessCommand;
+use darner_manager_controller::start_controller;
+use darner_service_settings::config::ProcessCommand;
 
 use crate::run::{self, RoleArgs, RoleProcess};
 

@@ -12,10 +12,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use darner_cli_client::output::{say, show};
 use darner_mirror_content::OUTAGE_AFTER;
 use darner_service::secret::Secret;
-use darner_service::settings::LogSettings;
-use darner_service::telemetry;
+use darner_service_settings::LogSettings;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use tempfile::TempDir;
@@ -38,8 +38,6 @@ use cluster::{DemoBaseSettings, DemoCluster, DemoNode, KeptDemo};
 use image::DemoImage;
 use report::{DemoRound, DirectPulls, NodeRow};
 use upstream::DemoUpstream;
-
-use crate::run::{say, show};
 
 /// As shells report a process that SIGINT ended.
 const INTERRUPTED: u8 = 130;
@@ -83,7 +81,7 @@ pub(crate) struct DemoArgs {
 /// Runs the demo and returns the exit status.
 pub(crate) async fn run(args: DemoArgs) -> ExitCode {
     if args.verbose
-        && let Err(error) = telemetry::start(&LogSettings::default())
+        && let Err(error) = crate::run::plain_log(&LogSettings::default())
     {
         say(format_args!("error: {:#}", anyhow::Error::new(error)));
         return ExitCode::FAILURE;
@@ -308,7 +306,7 @@ impl DemoContext<'_> {
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    let size = crate::flags::size(text)?;
+    let size = darner_cli_client::flags::size(text)?;
     if SIZES.contains(&size) {
         return Ok(size);
     }
@@ -316,7 +314,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let rate = crate::flags::rate(text)?;
+    let rate = darner_cli_client::flags::rate(text)?;
     if rate == 0 || rate >= MIN_RATE {
         return Ok(rate);
     }

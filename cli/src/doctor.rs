@@ -17,16 +17,19 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use darner_api::pulls::views::count_text;
-use darner_mirror::frontends::diagnosis::HostSettings;
+use darner_cli_client::output;
+use darner_cli_client::output::OutputFormat;
+use darner_cli_images::pull::{MirrorApi, PullError};
+use darner_mirror::local_api::diagnosis::HostSettings;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
-use darner_service::config::{self, ProcessCommand};
 use darner_service::kubernetes::NodeStatus;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, node_status};
+use darner_service_settings::Settings;
+use darner_service_settings::config::{self, ProcessCommand};
 use darner_setup::{
     Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_host, check_node,
     check_parallel_unpacking, suggest_fast_unpack,
@@ -38,8 +41,7 @@ pub(crate) mod state;
 mod tls;
 mod upstreams;
 
-use crate::pull::{MirrorConnection, PullError};
-use crate::run::{self, OutputFormat, RoleArgs};
+use crate::run::RoleArgs;
 use crate::setup::test_pull::{self, MirrorProbeError};
 use crate::setup::{authorities, mirror_upstreams};
 use mirror::{FoundMirror, RegistryChecker};
@@ -87,8 +89,8 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     let sources = doctor.args.clone().sources();
     let load = |command| config::check(command, &sources, |_| Vec::new());
     let wrong_settings = |fault: config::ConfigError| {
-        run::say_lines(format_args!("{fault}"));
-        ExitCode::from(run::USAGE)
+        output::say_lines(format_args!("{fault}"));
+        ExitCode::from(output::USAGE)
     };
     // After `darner join` no file has the settings that a mirror needs. Those of `darner up` are enough to find it.
     let (checked, fault) = match load(command) {
@@ -104,12 +106,12 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     }
     if doctor.role == DoctorRoleArg::Up
         && found.connection.is_none()
-        && crate::api_commands::local_socket().is_some()
+        && darner_cli_admin::local_socket().is_some()
     {
-        run::say(format_args!(
+        output::say(format_args!(
             "a manager runs here, but no mirror responds. Run this on the affected node, or in its mirror's pod: darner doctor mirror --config /etc/darner/mirror.toml"
         ));
-        return ExitCode::from(run::USAGE);
+        return ExitCode::from(output::USAGE);
     }
     let warnings = crate::config::warnings(command, &checked).into_iter();
     let mut findings: Vec<_> = warnings
@@ -123,7 +125,7 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
         }
         OutputFormat::Json => format!("{}\n", json(&findings)),
     };
-    let exit_code = run::result(format_args!("{text}"));
+    let exit_code = output::result(format_args!("{text}"));
     let broken = findings
         .iter()
         .any(|finding| finding.level == Level::Failure);
@@ -225,11 +227,7 @@ impl Doctor {
     }
 
     /// Requests each image the way each kind of runtime does.
-    async fn round_trip(
-        &self,
-        mirror: &MirrorConnection,
-        unreachable: &[RegistryName],
-    ) -> Vec<Finding> {
+    async fn round_trip(&self, mirror: &MirrorApi, unreachable: &[RegistryName]) -> Vec<Finding> {
         let mut images = self.image.clone();
         if images.is_empty() {
             images.extend(test_pull::image());

@@ -10,12 +10,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use darner_cli_client::output::say;
 use darner_fast_unpack::FastUnpackOptions;
 use darner_service::fast_unpack::SOCKET;
 use darner_service::shutdown::ProcessShutdown;
 use nix::sched::{CloneFlags, unshare};
 
-use crate::run::say;
 use crate::socket_service;
 
 /// For running layers to finish, as they do in the mirror's own grace period.

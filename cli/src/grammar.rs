@@ -6,9 +6,9 @@ use std::ffi::OsString;
 
 use clap::ArgMatches;
 use clap::error::ErrorKind;
+use darner_cli_client::output::say;
 
 use crate::help::grouped_command;
-use crate::run::say;
 
 /// Aliases of commands that need a verb. Without one they list, as `nodes` does.
 const PLURALS: [&str; 7] = [
@@ -20,7 +20,6 @@ const PLURALS: [&str; 7] = [
     "tokens",
     "users",
 ];
-const LIST_VERBS: [&str; 2] = ["list", "ls"];
 
 /// Parses the process's arguments, or exits with the help or an error.
 pub(crate) fn parse(mut words: Vec<OsString>) -> ArgMatches {
@@ -55,21 +54,12 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> ArgMatches {
     matches.unwrap_or_else(|refusal| exit_with(&refusal))
 }
 
-/// For `darner images NAME` and `darner pulls NAME`, where a user may have meant the name as a verb.
-pub(crate) fn note_if_filter_is_verb(noun: &str, filter: Option<&str>) {
-    if let Some(verb) = filter.filter(|it| LIST_VERBS.contains(it)) {
-        say(format_args!(
-            "note: {verb:?} is a filter here, for names that contain it; `darner {noun}` lists all"
-        ));
-    }
-}
-
 /// clap quotes a wrong argument, which may have a password in it.
 fn exit_with(refusal: &clap::Error) -> ! {
     let message = refusal.to_string();
-    if crate::run::without_credentials(&message) == message {
+    if darner_cli_client::output::without_credentials(&message) == message {
         refusal.exit()
     }
-    crate::run::say_lines(format_args!("{}", message.trim_end()));
+    darner_cli_client::output::say_lines(format_args!("{}", message.trim_end()));
     std::process::exit(refusal.exit_code())
 }

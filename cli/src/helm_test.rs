@@ -5,14 +5,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
-use darner_service::config::{self, ProcessCommand, Sources};
+use darner_cli_client::output::{result, say};
 use darner_service::printable::printable;
 use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, TestProgress, test_progress};
+use darner_service_settings::config::{self, ProcessCommand, Sources};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
-
-use crate::run::{result, say};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Below Helm's five minutes, so that the log names the nodes.

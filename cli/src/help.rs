@@ -82,7 +82,7 @@ pub(crate) fn grouped_command() -> Command {
 
 #[cfg(test)]
 mod tests {
-    use darner_proto::pulls::{PullProblem, Remedy, SettingsPlace};
+    use darner_proto_reports::pulls::{PullProblem, Remedy, SettingsPlace};
 
     use super::*;
 

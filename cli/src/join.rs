@@ -5,10 +5,11 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use darner_cli_client::output;
 use darner_proto::id::Role;
-use darner_service::config::ProcessCommand;
-use darner_service::identity::HEALTH_PART;
-use darner_service::identity::token::{JoinToken, NotAToken};
+use darner_service_identity::HEALTH_PART;
+use darner_service_settings::config::ProcessCommand;
+use darner_service_settings::join_token::{JoinToken, NotAToken};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
@@ -48,8 +49,8 @@ pub(crate) async fn run(
     let token = match token.map_or_else(read_token, Ok) {
         Ok(token) => token,
         Err(why) => {
-            run::say(format_args!("error: standard input {why}"));
-            return run::USAGE.into();
+            output::say(format_args!("error: standard input {why}"));
+            return output::USAGE.into();
         }
     };
     if service {
@@ -58,7 +59,7 @@ pub(crate) async fn run(
     let (_directory, file) = match token_file(&token) {
         Ok(written) => written,
         Err(error) => {
-            run::say(format_args!(
+            output::say(format_args!(
                 "error: the token cannot be written to a temporary file: {error}; set TMPDIR"
             ));
             return ExitCode::FAILURE;
@@ -83,7 +84,7 @@ pub(crate) async fn run(
         }
         let text = welcome::joined(&process.settings, role, bound);
         // Standard output may be closed.
-        let _ = run::show(format_args!("{text}"));
+        let _ = output::show(format_args!("{text}"));
     };
     let brief = args.brief_log();
     match RoleProcess::new(command, args, |log| run::plain_log(&brief(log))) {
@@ -94,7 +95,7 @@ pub(crate) async fn run(
 
 fn read_token() -> Result<JoinToken, String> {
     if io::stdin().is_terminal() {
-        run::say(format_args!("Join token:"));
+        output::say(format_args!("Join token:"));
     }
     let mut line = String::new();
     io::stdin()
@@ -107,7 +108,7 @@ fn read_token() -> Result<JoinToken, String> {
 
 /// Only this user can read the file.
 fn token_file(token: &JoinToken) -> io::Result<(TempDir, NamedTempFile)> {
-    let directory = run::temporary_directory()?;
+    let directory = darner_cli_client::created::temporary_directory()?;
     let mut file = NamedTempFile::new_in(&directory)?;
     file.write_all(token.reveal().as_bytes())?;
     Ok((directory, file))

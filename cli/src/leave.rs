@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use darner_service::config::ProcessCommand;
-use darner_service::directory::leave::leave;
+use darner_cli_client::output;
+use darner_service_directory::leave::leave;
+use darner_service_settings::config::ProcessCommand;
 use tokio::time::timeout;
 
-use crate::run::{self, RoleArgs, RoleProcess};
+use crate::run::{RoleArgs, RoleProcess};
 
 /// Without a usable certificate, a process would try to join for ever.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,13 +38,13 @@ pub(crate) async fn run(
     };
     let id = &process.settings.node.id;
     if process.settings.manager.address.is_none() {
-        return run::result(format_args!("{id} has no manager that counts it\n"));
+        return output::result(format_args!("{id} has no manager that counts it\n"));
     }
     match tell_manager(&process).await {
-        Ok(()) => run::result(format_args!("{id} has left the cluster\n")),
+        Ok(()) => output::result(format_args!("{id} has left the cluster\n")),
         Err(error) => {
-            run::say(format_args!("error: {error:#}"));
-            run::say(format_args!(
+            output::say(format_args!("error: {error:#}"));
+            output::say(format_args!(
                 "An operator can remove the stopped node too: darner nodes rm {id}"
             ));
             ExitCode::FAILURE

@@ -11,39 +11,32 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 
 use clap::{FromArgMatches as _, Parser, Subcommand};
+use darner_cli_client::output;
 
-mod api_commands;
 mod completion;
 mod config;
 mod controller;
-mod created;
 mod demo;
 mod doctor;
 mod fast_unpack;
-mod flags;
-mod get;
 mod grammar;
 mod helm_test;
 mod help;
-mod http_clients;
-mod import;
 mod join;
 mod leave;
-mod limits;
+#[cfg(test)]
+mod limits_page;
 mod manager;
 mod manual;
 mod mirror;
-mod mirror_connection;
 mod pre_pull_unpacker;
 mod pull;
-mod put;
 mod run;
 mod scheduler;
 mod setup;
 mod simulate;
 mod socket_service;
 mod systemd;
-mod transfer;
 mod up;
 mod verify;
 
@@ -94,9 +87,9 @@ enum DarnerCommand {
     /// Pull images into an OCI image layout, with or without a mirror
     Pull(pull::PullArgs),
     /// Download a file through a mirror, from a URL or from the cluster
-    Get(Box<get::GetArgs>),
+    Get(Box<darner_cli_files::get::GetArgs>),
     /// Put a file into the cluster
-    Put(put::PutArgs),
+    Put(darner_cli_files::put::PutArgs),
     /// Read an image through a mirror, and show where each layer comes from
     Verify(verify::VerifyArgs),
     /// Simulate how fast a cluster of any size pulls an image
@@ -116,11 +109,11 @@ enum DarnerCommand {
     /// Find out why pulls on this host fail or bypass the mirror
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
-    Login(api_commands::LoginArgs),
+    Login(darner_cli_admin::LoginArgs),
     /// Log out, and revoke the login's token
-    Logout(api_commands::LogoutArgs),
+    Logout(darner_cli_admin::LogoutArgs),
     #[command(flatten)]
-    Api(api_commands::ClusterCommand),
+    Api(darner_cli_admin::ClusterCommand),
     /// Check settings without starting anything
     Config(config::ConfigCommand),
     /// Print the version of this binary
@@ -181,14 +174,14 @@ pub fn main() -> ExitCode {
         && !args.probe
         && let Err(error) = fast_unpack::leave_network()
     {
-        run::say(format_args!("error: {error:#}"));
+        output::say(format_args!("error: {error:#}"));
         return ExitCode::FAILURE;
     }
     // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let mut runtime = match command {
         // Their transfers all run in one task. Connections on other threads would have to wake that task for each chunk.
-        DarnerCommand::Get(_) | DarnerCommand::Api(api_commands::ClusterCommand::Import(_)) => {
+        DarnerCommand::Get(_) | DarnerCommand::Api(darner_cli_admin::ClusterCommand::Import(_)) => {
             tokio::runtime::Builder::new_current_thread()
         }
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -200,7 +193,7 @@ pub fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            run::say(format_args!(
+            output::say(format_args!(
                 "error: the async runtime cannot start: {error}"
             ));
             return ExitCode::FAILURE;
@@ -227,13 +220,15 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Controller(args) => controller::run(args).await,
             DarnerCommand::HelmTest(args) => helm_test::run(args).await,
             DarnerCommand::Demo(args) => demo::run(args).await,
-            DarnerCommand::Pull(args) => run::interruptible(pull::run(args)).await,
-            DarnerCommand::Get(args) => run::interruptible(get::run(*args)).await,
-            DarnerCommand::Put(args) => put::run(args).await,
+            DarnerCommand::Pull(args) => output::interruptible(pull::run(args)).await,
+            DarnerCommand::Get(args) => {
+                output::interruptible(darner_cli_files::get::run(*args)).await
+            }
+            DarnerCommand::Put(args) => darner_cli_files::put::run(args).await,
             DarnerCommand::Verify(args) => verify::run(args).await,
             DarnerCommand::Login(login) => login.run().await,
             DarnerCommand::Logout(logout) => logout.run().await,
-            DarnerCommand::Version => run::result(format_args!("darner {}\n", *VERSION)),
+            DarnerCommand::Version => output::result(format_args!("darner {}\n", *VERSION)),
             DarnerCommand::Api(command) => command.run().await,
             DarnerCommand::Config(config) => config.run(),
             DarnerCommand::Completion(completion) => completion.run(),

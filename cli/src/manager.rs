@@ -4,16 +4,18 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use darner_cli_client::output;
+use darner_cli_client::output::OutputFormat;
 use darner_manager::database::DatabaseLocation;
 use darner_manager::database::backup::backup;
-use darner_manager::server::ManagerInstance;
-use darner_service::config::ProcessCommand;
+use darner_manager_server::ManagerInstance;
+use darner_service_settings::config::ProcessCommand;
 use serde_json::json;
 
 mod authority;
 mod password;
 
-use crate::run::{self, OutputFormat, RoleArgs, RoleProcess};
+use crate::run::{self, RoleArgs, RoleProcess};
 
 // What to run, or what to do with the manager's data.
 #[derive(Debug, clap::Args)]
@@ -87,7 +89,7 @@ async fn serve(args: RoleArgs) -> ExitCode {
 /// Prints the link to standard error and not to the log, which other users may read.
 pub(crate) fn print_setup_link(manager: &ManagerInstance) {
     if let Some(link) = manager.setup_link() {
-        run::say(format_args!(
+        output::say(format_args!(
             "Make the first administrator, within a day: run darner login --setup and paste this link, or open it in a browser on this host: {}",
             link.reveal()
         ));
@@ -101,14 +103,14 @@ async fn copy(args: RoleArgs, to: PathBuf, output: OutputFormat) -> ExitCode {
     };
     match backup(&DatabaseLocation::of(&settings), &to).await {
         Ok(bytes) => match output {
-            OutputFormat::Text => run::result(format_args!("{}: {bytes} bytes\n", to.display())),
+            OutputFormat::Text => output::result(format_args!("{}: {bytes} bytes\n", to.display())),
             OutputFormat::Json => {
                 let copy = json!({ "file": to.to_string_lossy(), "bytes": bytes });
-                run::result(format_args!("{copy}\n"))
+                output::result(format_args!("{copy}\n"))
             }
         },
         Err(error) => {
-            run::say(format_args!("error: {:#}", anyhow::Error::from(error)));
+            output::say(format_args!("error: {:#}", anyhow::Error::from(error)));
             ExitCode::FAILURE
         }
     }

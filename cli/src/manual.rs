@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
+use darner_cli_client::output::say;
 
 use crate::Cli;
-use crate::run::say;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Manual {

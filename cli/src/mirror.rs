@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use darner_mirror::server::{MirrorProcess, MirrorServer};
 use darner_scheduler::server::BoundScheduler;
-use darner_service::config::ProcessCommand;
-use darner_service::identity::ProcessIdentity;
+use darner_service_identity::ProcessIdentity;
 use darner_service_kubernetes::add_topology_labels;
+use darner_service_settings::config::ProcessCommand;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 use crate::setup::covers::NodeRuntimes;

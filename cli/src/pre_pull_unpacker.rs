@@ -14,12 +14,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
+use darner_cli_client::output::say;
 use darner_proto::oci::ImageName;
 use darner_proto::pattern::is_like;
 use darner_service::pre_pull_unpacker::{SOCKET, UnpackerConnection};
 use tokio::net::UnixListener;
 
-use crate::run::say;
 use crate::socket_service;
 
 mod runtime;

@@ -11,21 +11,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use darner_proto::file::without_secrets;
+use darner_cli_client::output::{INTERRUPTED, USAGE, say, say_lines};
 use darner_proto::id::Role;
-use darner_service::admin::AdminListener;
-use darner_service::config::{self, CheckedSettings, Flag, Sources, StartFault};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::{
-    CertificateSource, IdentityMetrics, ProcessIdentity, warn_insecure,
-};
 use darner_service::metrics::MetricsRegistry;
-use darner_service::printable::{printable, printable_lines};
-use darner_service::settings::{LogSettings, Settings};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::{self, TelemetryError};
+use darner_service_identity::admin::AdminListener;
+use darner_service_identity::{CertificateSource, IdentityMetrics, ProcessIdentity, warn_insecure};
 use darner_service_kubernetes::NodeEvents;
-use tempfile::TempDir;
+use darner_service_settings::config::{self, CheckedSettings, Flag, Sources, StartFault};
+use darner_service_settings::{LogSettings, Settings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
@@ -33,18 +29,6 @@ use crate::config::{start_faults, warnings};
 
 mod uninstall;
 
-/// Wrong usage or settings.
-pub(crate) const USAGE: u8 = 2;
-
-/// The values of `--output` for commands that do not use the manager's API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum OutputFormat {
-    #[value(alias = "table")]
-    Text,
-    Json,
-}
-/// As shells report a process that SIGINT ended.
-pub(crate) const INTERRUPTED: u8 = 130;
 /// Short, because a process that failed to start has no clients.
 const FAILED_GRACE: Duration = Duration::from_secs(1);
 
@@ -368,15 +352,6 @@ pub(crate) async fn role(
     }
 }
 
-/// Does the work of a command until it ends or SIGINT comes. An interrupted command removes its temporary
-/// files, as it does after an error.
-pub(crate) async fn interruptible(work: impl Future<Output = ExitCode>) -> ExitCode {
-    tokio::select! {
-        exit_code = work => exit_code,
-        Ok(()) = tokio::signal::ctrl_c() => ExitCode::from(INTERRUPTED),
-    }
-}
-
 /// The settings of `command`. On failure, prints the faults and returns the exit status.
 pub(crate) fn settings(
     command: config::ProcessCommand,
@@ -442,70 +417,9 @@ async fn log_readiness(health: &ProcessHealth) -> Infallible {
     }
 }
 
-/// A directory that is removed on drop. Falls back to `/dev/shm`, because container images have no `/tmp`.
-pub(crate) fn temporary_directory() -> io::Result<TempDir> {
-    tempfile::tempdir().or_else(|error| tempfile::tempdir_in("/dev/shm").map_err(|_| error))
-}
-
-/// Writes one line to standard error, with control characters replaced. A failure to write has nowhere to be reported.
-pub(crate) fn say(line: fmt::Arguments<'_>) {
-    let _ = writeln!(
-        io::stderr(),
-        "{}",
-        printable(&without_credentials(&line.to_string()))
-    );
-}
-
-/// As [`say`], for several lines. They must not contain text from another machine.
-pub(crate) fn say_lines(lines: fmt::Arguments<'_>) {
-    let lines = without_credentials(&lines.to_string());
-    let _ = writeln!(io::stderr(), "{}", printable_lines(&lines));
-}
-
-/// Errors quote wrong arguments and settings, and pipelines keep them in logs. So `user:password@host` is masked.
-pub(crate) fn without_credentials(message: &str) -> String {
-    let is_boundary = |it: char| it.is_whitespace() || matches!(it, '"' | '\'' | '`');
-    let masked = message.split_inclusive(is_boundary).map(|part| {
-        let word = part.trim_end_matches(is_boundary);
-        // A shortened digest or a model's revision may follow an @ too.
-        let has_host = word
-            .rsplit_once('@')
-            .is_some_and(|(_, after)| after.trim_end_matches(['.', ':']).contains(['.', ':', '/']));
-        if has_host {
-            without_secrets(word) + &part[word.len()..]
-        } else {
-            part.to_owned()
-        }
-    });
-    masked.collect()
-}
-
-/// Writes to standard output, with control characters replaced. A closed pipe, as with `head`, is not an error.
-pub(crate) fn show(text: fmt::Arguments<'_>) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    match out
-        .write_all(printable_lines(&text.to_string()).as_bytes())
-        .and_then(|()| out.flush())
-    {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        written => written,
-    }
-}
-
-/// Writes a command's result to standard output, and returns the exit status.
-pub(crate) fn result(text: fmt::Arguments<'_>) -> ExitCode {
-    match show(text) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            say(format_args!("error: the result cannot be written: {error}"));
-            ExitCode::FAILURE
-        }
-    }
-}
-
 /// The log of a role that runs by itself.
 pub(crate) fn plain_log(log: &LogSettings) -> Result<(), TelemetryError> {
-    telemetry::start(log)
+    telemetry::start(&log.filter, log.format)
 }
 
 #[cfg(test)]
@@ -537,16 +451,6 @@ mod tests {
             health: ProcessHealth::default(),
             shutdown: ProcessShutdown::default(),
         }
-    }
-
-    #[test]
-    fn a_message_loses_its_credentials_and_nothing_else() {
-        let message = "'https://ann:secret@r.test/a' or \"ann:secret@r.test\"\nis wrong";
-        let expected = "'https://***@r.test/a' or \"***@r.test\"\nis wrong";
-        assert_eq!(without_credentials(message), expected);
-        let plain =
-            "app:1@ab12: app:1@sha256:ab, hf://team/model@v1.0 darner@up.service ann@r.test why?";
-        assert_eq!(without_credentials(plain), plain);
     }
 
     fn interrupt() {

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use darner_proto::id::Role;
 use darner_scheduler::server::BoundScheduler;
-use darner_service::config::ProcessCommand;
-use darner_service::identity::ProcessIdentity;
-use darner_service::own_address::ColocatedRoles;
+use darner_service_directory::own_address::ColocatedRoles;
+use darner_service_identity::ProcessIdentity;
+use darner_service_settings::config::ProcessCommand;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use darner_cli_client::output::{OutputFormat, USAGE, result, say, say_lines};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
@@ -23,8 +24,6 @@ pub(crate) mod mirror_upstreams;
 mod node;
 pub(crate) mod test_pull;
 pub(crate) mod watch;
-
-use crate::run::{OutputFormat, USAGE, result, say, say_lines};
 
 /// The exit status of `--dry-run` when something would change.
 const WOULD_CHANGE: u8 = 6;

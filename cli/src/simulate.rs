@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use darner_cli_client::output;
+use darner_cli_client::output::say;
 use darner_simulator::{SimReport, SimScenario, draw, simulate};
-
-use crate::run::{self, say};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = include_str!("simulate/help.txt"))]
@@ -50,10 +50,10 @@ pub(crate) fn run(args: &SimulateArgs) -> ExitCode {
 
 fn show(args: &SimulateArgs, report: &SimReport) -> anyhow::Result<()> {
     match args.output {
-        SimulateOutputFormat::Table => run::show(format_args!("{report}")),
+        SimulateOutputFormat::Table => output::show(format_args!("{report}")),
         SimulateOutputFormat::Json => {
             let json = serde_json::to_string_pretty(report)?;
-            run::show(format_args!("{json}\n"))
+            output::show(format_args!("{json}\n"))
         }
     }
     .context("the result cannot be printed")?;

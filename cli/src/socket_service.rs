@@ -7,10 +7,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use darner_cli_client::output::say;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::run::say;
 
 /// Serves until SIGTERM or SIGINT, and then removes the socket.
 pub(crate) async fn run(

@@ -15,13 +15,14 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args as _, FromArgMatches as _};
+use darner_cli_client::output;
 use darner_proto::id::Role;
-use darner_service::config::{self, ProcessCommand};
-use darner_service::identity::token::JoinToken;
-use darner_service::listener::try_bind;
-use darner_service::settings::Settings;
+use darner_service_identity::listener::try_bind;
+use darner_service_settings::Settings;
+use darner_service_settings::config::{self, ProcessCommand};
+use darner_service_settings::join_token::JoinToken;
 
-use crate::run::{self, RoleArgs};
+use crate::run::RoleArgs;
 use crate::setup::{SetupArgs, setup};
 use crate::up::{reachable, welcome};
 use settings::{ReplacedFile, WrongSettings};
@@ -68,21 +69,21 @@ impl ServiceRole {
 /// With `sets_up`, `darner setup` follows. If that fails, the service keeps running.
 pub(crate) async fn install(role: ServiceRole, args: RoleArgs, sets_up: bool) -> ExitCode {
     if sets_up && role.member() == Some(Role::Scheduler) {
-        run::say(format_args!(
+        output::say(format_args!(
             "error: this token is for a scheduler, which has no mirror; leave out --setup"
         ));
-        return run::USAGE.into();
+        return output::USAGE.into();
     }
     match install_and_start(&role, args, sets_up).await {
         Ok((text, mirror)) if sets_up => {
-            let _ = run::show(format_args!("{text}\n"));
+            let _ = output::show(format_args!("{text}\n"));
             set_up_runtimes(mirror).await
         }
-        Ok((text, _)) => run::result(format_args!("{text}")),
+        Ok((text, _)) => output::result(format_args!("{text}")),
         Err(error) => {
-            run::say_lines(format_args!("error: {error:#}"));
+            output::say_lines(format_args!("error: {error:#}"));
             if error.is::<WrongSettings>() {
-                run::USAGE.into()
+                output::USAGE.into()
             } else {
                 ExitCode::FAILURE
             }
@@ -97,7 +98,7 @@ async fn set_up_runtimes(mirror: SocketAddr) -> ExitCode {
     let args = SetupArgs::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let status = Box::pin(setup(args)).await;
     if status != ExitCode::SUCCESS {
-        run::say(format_args!(
+        output::say(format_args!(
             "The service keeps running. To set up the runtimes again: sudo darner {line}"
         ));
     }

@@ -8,12 +8,13 @@ use std::io::{self, IsTerminal as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 
-use darner_manager::server::ManagerInstance;
+use darner_cli_client::output;
+use darner_manager_server::ManagerInstance;
 use darner_proto::id::Role;
-use darner_service::config::ProcessCommand;
-use darner_service::identity::ProcessIdentity;
-use darner_service::own_address::ColocatedRoles;
 use darner_service::secret::Secret;
+use darner_service_directory::own_address::ColocatedRoles;
+use darner_service_identity::ProcessIdentity;
+use darner_service_settings::config::ProcessCommand;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 use crate::systemd::{self, ServiceRole};
@@ -73,7 +74,7 @@ pub(crate) async fn run(
     let when_ready = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
         let text = welcome::text(&process.settings, bound, setup_link.take());
         // Standard output may be closed.
-        let _ = run::show(format_args!("{text}"));
+        let _ = output::show(format_args!("{text}"));
         if let Some(live) = &live {
             match live.follow(&process.metrics).await {}
         }

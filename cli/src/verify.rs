@@ -9,6 +9,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use darner_cli_client::created::temporary_directory;
+use darner_cli_client::mirror_connection::{LOCAL_MIRROR, parse_mirror};
+use darner_cli_client::output::{OutputFormat, result, say};
+use darner_cli_client::transfer::TransferEvent;
+use darner_cli_images::pull::progress::{FOREIGN, PullEvent, PullObserver};
+use darner_cli_images::pull::{self, MirrorApi, PlatformChoice, Pulled};
 use darner_proto::digest::Digest;
 use darner_proto::oci::{ImageName, Platform};
 use darner_service::printable::printable;
@@ -17,12 +23,6 @@ use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-
-use crate::mirror_connection::{LOCAL_MIRROR, parse_mirror};
-use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
-use crate::pull::{self, MirrorConnection, PlatformChoice, Pulled};
-use crate::run::{OutputFormat, result, say, temporary_directory};
-use crate::transfer::TransferEvent;
 
 const MAX_CONCURRENT_BLOBS: usize = 8;
 /// The source of a blob whose response does not name one. It is a value of `-o json`.
@@ -35,7 +35,7 @@ const NO_SOURCE: &str = "not told";
 )]
 pub(crate) struct VerifyArgs {
     /// An image, such as debian:12, ghcr.io/owner/name or name@sha256:…
-    #[arg(add = crate::api_commands::live_names::images())]
+    #[arg(add = darner_cli_admin::live_names::images())]
     image: ImageName,
     /// The mirror to read through
     #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
@@ -202,7 +202,7 @@ struct VerifyBlobReport {
     held: Option<VerifiedBlobHolders>,
 }
 
-/// The holders of a blob, as `mirror/registry/src/holders.rs` says it.
+/// The holders of a blob, as `mirror/accept/registry-api/src/holders.rs` says it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct VerifiedBlobHolders {
     /// This node's own mirror.
@@ -237,7 +237,7 @@ impl VerifyObserver {
 impl VerifyReport {
     /// Only a mirror on this machine reports holders.
     async fn fetch_holders(&mut self, via: &Url) {
-        let Ok(mirror) = MirrorConnection::new(via.as_str(), None) else {
+        let Ok(mirror) = MirrorApi::new(via.as_str(), None) else {
             return;
         };
         let requests = self.blobs.iter().map(async |blob| {

@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_mirror_exchange::download::{DownloadAction, DownloadEvent, DownloadState, RequestEnd};
-use darner_mirror_swarm::sessions::TaskEvent;
+use darner_mirror_peer_client::sessions::TaskEvent;
+use darner_mirror_piece_planner::download::{
+    DownloadAction, DownloadEvent, DownloadState, RequestEnd,
+};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::hash_states::{DigestChain, StateTable};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use darner_proto::pulls::{NodePulls, PULLS_PATH, TOKEN_FILE};
+use darner_proto_reports::pulls::{NodePulls, PULLS_PATH, TOKEN_FILE};
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -14,23 +14,23 @@ use crate::operations::roles::role_of;
 use crate::operations::{self, Api};
 use crate::web::handler::BoxedHandler;
 
-pub(crate) mod access;
-pub(crate) mod client_address;
+pub mod access;
+pub mod client_address;
 mod etag;
-pub(crate) mod extract;
-pub(crate) mod listener;
-pub(crate) mod local_socket;
+pub mod extract;
+pub mod listener;
+pub mod local_socket;
 mod respond;
 #[cfg(test)]
-pub(crate) mod tests;
-pub(crate) mod tls;
+mod tests;
+pub mod tls;
 
 use access::AccessRequirement;
 use client_address::ApiClientAddress;
 use extract::{IdempotencyHeader, Json, Query, SessionCookie};
 
 /// Maximum size of a request body.
-pub(crate) const MAX_BODY: usize = 64 << 10;
+pub const MAX_BODY: usize = 64 << 10;
 
 /// The OpenAPI description. `tests::description` derives it from the operations' `utoipa` attributes, which are compiled for
 /// tests only.

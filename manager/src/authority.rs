@@ -18,18 +18,17 @@ use bytes::Bytes;
 use darner_proto::id::{HostId, Role};
 use darner_proto::trust::Trust;
 use darner_service::clock::now_seconds;
-use darner_service::identity::issued::IssuedChain;
-use darner_service::identity::peer::PeerRole;
-use darner_service::identity::token::{JoinToken, TokenFileError, TokenHash};
-use darner_service::identity::{Peer, ProcessIdentity};
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_identity::issued::IssuedChain;
+use darner_service_identity::peer::PeerRole;
+use darner_service_identity::{Peer, ProcessIdentity};
 use darner_service_kubernetes::{KubernetesError, PodTokenFault};
+use darner_service_settings::Settings;
+use darner_service_settings::join_token::{JoinToken, TokenFileError, TokenHash};
 
 use crate::database::audit::AuditEntry;
-use crate::database::authority as stored;
 use crate::database::poll::poll_every;
-use crate::database::{DatabaseError, ManagerDatabase};
+use crate::database::{DatabaseError, ManagerDatabase, authority as stored};
 use crate::members::Members;
 
 pub mod issue;
@@ -37,12 +36,12 @@ pub mod join_address;
 mod local;
 mod pods;
 mod revoke;
-pub(crate) mod rpc;
-pub(crate) mod seal;
+pub mod rpc;
+pub mod seal;
 mod standing_tokens;
 pub mod state;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use issue::{CertificateError, CertificateOrder};
 
@@ -50,7 +49,8 @@ use pods::PodAdmission;
 pub use revoke::RevokeOutcome;
 use seal::{Seal, SealError};
 use standing_tokens::StandingTokens;
-use state::{AuthorityRefusal, AuthorityState, JoinTokenSummary};
+pub use state::AuthorityRefusal;
+use state::{AuthorityState, JoinTokenSummary};
 
 /// How often the document is read for changes by other managers. With the time a configuration
 /// takes to spread, a revocation reaches every node within seconds.
@@ -257,7 +257,7 @@ impl Authority {
 
     /// Reads the document for changes and passes them to the members and to this process's own
     /// identity, until the process drains.
-    pub(crate) async fn follow(
+    pub async fn follow(
         self,
         members: Members,
         identity: ProcessIdentity,
@@ -284,7 +284,7 @@ impl Authority {
     }
 
     /// Issues the first certificate of a process that shows a join token.
-    async fn join(
+    pub(crate) async fn join(
         &self,
         token: &JoinToken,
         id: &HostId,

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use darner_service::secret::Secret;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
 use futures_util::future::BoxFuture;
 use prometheus_client::metrics::counter::Counter;
 use sqlx::error::ErrorKind;
@@ -31,7 +31,7 @@ use sqlx::{Any, AnyConnection, AnyPool, Transaction};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 pub mod audit;
-pub(crate) mod authority;
+pub mod authority;
 pub mod backup;
 pub(crate) mod batch;
 pub(crate) mod conditions;
@@ -44,8 +44,8 @@ pub(crate) mod poll;
 mod postgres;
 mod sqlite;
 pub(crate) mod statement;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 
@@ -56,7 +56,7 @@ pub use members::LAST_SEEN_STEP;
 const FILE: &str = "manager.db";
 /// Size of the connection pool: API requests and the few tasks of this process. SQLite has one
 /// writer at a time in any case.
-pub(crate) const CONNECTIONS: u32 = 8;
+pub const CONNECTIONS: u32 = 8;
 
 /// Timeout of a series of statements. If the database's host disappears, its connections would stay
 /// open for a quarter of an hour; PostgreSQL itself cancels statements long before this.
@@ -115,10 +115,10 @@ pub struct WriteTransaction {
 
 #[derive(Debug)]
 pub(crate) struct PendingAuditLine {
-    pub(crate) actor: String,
-    pub(crate) action: String,
-    pub(crate) object: String,
-    pub(crate) detail: String,
+    pub actor: String,
+    pub action: String,
+    pub object: String,
+    pub detail: String,
 }
 
 impl PendingAuditLine {

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::figures::failed_reads::FailedReads;
-use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
 use darner_proto::id::{HostId, Role};
 use darner_proto::pattern::RegistryPattern;
-use darner_proto::pulls::HOUR_MS;
-use darner_proto::shortcoming::Shortcoming;
+use darner_proto_reports::figures::failed_reads::FailedReads;
+use darner_proto_reports::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
+use darner_proto_reports::pulls::HOUR_MS;
+use darner_proto_reports::shortcoming::Shortcoming;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ use crate::sort;
 use crate::time::now;
 
 pub mod history;
-pub(crate) mod history_file;
+pub mod history_file;
 mod reads;
 
 use history::{ChartSpan, History, Point};
@@ -539,7 +539,7 @@ fn min_of(one: Option<u64>, other: Option<u64>) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use darner_proto::figures::failed_reads::FAILED_READS_EXPIRE_MS;
+    use darner_proto_reports::figures::failed_reads::FAILED_READS_EXPIRE_MS;
 
     use super::*;
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::holdings::{HoldingsReply, HoldingsReport};
-use darner_proto::pulls::PullRecord;
+use darner_proto_reports::holdings::{HoldingsReply, HoldingsReport};
+use darner_proto_reports::pulls::PullRecord;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
@@ -23,11 +23,11 @@ mod id_set;
 pub mod outage;
 mod privacy;
 mod privacy_rows;
-pub(crate) mod rollout;
+pub mod rollout;
 mod shared_entries;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod views;
 
 use catalog::Catalog;

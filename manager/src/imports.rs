@@ -6,11 +6,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::imports::{
+use darner_proto::invalid::Invalid;
+use darner_proto_reports::imports::{
     ChangedImports, ImportExchange, ImportLists, ImportRow, ImportSelector, ImportedImage,
     RecoveredImports, TagChange,
 };
-use darner_proto::invalid::Invalid;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ struct ImportsShared {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ImportError {
+pub enum ImportError {
     #[error("the database cannot be used")]
     Database(#[from] DatabaseError),
     #[error(transparent)]
@@ -75,7 +75,7 @@ impl Imports {
         self.0.lists.lock().clone().unwrap_or_default()
     }
 
-    pub(crate) fn rows(&self) -> Vec<ImportRow> {
+    pub fn rows(&self) -> Vec<ImportRow> {
         let lists = self.lists();
         let now = Instant::now();
         let reports = self.0.reports.lock();
@@ -120,7 +120,7 @@ impl Imports {
     }
 
     /// Notes the summary that a member has confirmed, and returns the current one.
-    pub(crate) fn keep_alive(&self, key: &MemberKey, confirmed: Option<u64>) -> u64 {
+    pub fn keep_alive(&self, key: &MemberKey, confirmed: Option<u64>) -> u64 {
         let mut all = self.0.confirmed.lock();
         match confirmed {
             Some(summary) => all.insert(key.clone(), summary),
@@ -129,7 +129,7 @@ impl Imports {
         self.lists().confirmed().summary()
     }
 
-    pub(crate) async fn add(
+    pub async fn add(
         &self,
         images: Vec<ImportedImage>,
         tags: TagChange,
@@ -141,7 +141,7 @@ impl Imports {
         .await
     }
 
-    pub(crate) async fn remove(
+    pub async fn remove(
         &self,
         selector: &ImportSelector,
         actor: &str,

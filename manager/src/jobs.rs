@@ -16,7 +16,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
-use darner_proto::preheat::{MAX_ORDERS, Order, OrderReport};
+use darner_proto_reports::preheat::{MAX_ORDERS, Order, OrderReport};
 use darner_service::clock::now_ms;
 use parking_lot::Mutex;
 
@@ -29,7 +29,6 @@ pub mod board;
 pub mod cron;
 mod just_ended;
 pub mod kubelet;
-pub mod name_list;
 pub mod pins;
 pub mod plan;
 mod request;
@@ -58,7 +57,7 @@ pub const MAX_IMAGES: usize = 256;
 /// Maximum number of items (images times nodes) of one job: its document has a few megabytes then.
 pub const MAX_ITEMS: usize = 20_000;
 /// Starts the actor of a job for a Kubernetes workload, whose author need not be an operator.
-pub(crate) const WORKLOAD_ACTOR: &str = "kubernetes/";
+pub const WORKLOAD_ACTOR: &str = "kubernetes/";
 
 /// The manager's jobs. Clones share them.
 #[derive(Debug, Clone)]
@@ -401,7 +400,7 @@ impl Jobs {
     }
 
     /// A warning if no node has the target label. Nodes that join with it find the content on the seeds.
-    pub(crate) fn unlabelled(&self, to: &str) -> Option<String> {
+    pub fn unlabelled(&self, to: &str) -> Option<String> {
         let to = to.parse().ok()?;
         (!self.is_known(&to))
             .then(|| format!("no node has the label {to}: only the seeds load the content"))

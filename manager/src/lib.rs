@@ -4,7 +4,7 @@
 //! Goals: members find each other without being configured one by one, and a configuration version
 //! never goes backwards, whether the manager restarts, loses its database or has its clock set
 //! back. Non-goals: image pulls do not pass through the manager. While it is down, members go on
-//! with the last configuration they received ([`darner_service::directory`]).
+//! with the last configuration they received ([`darner_service_directory`]).
 //!
 //! [`membership`] is the pure state machine; [`members`] gives it the clock and carries out its
 //! actions; [`database`] stores what must survive a restart; [`authority`] issues certificates;
@@ -13,32 +13,38 @@
 //! counters; [`images`] lists which nodes hold which images, and [`removals`] removes them;
 //! [`pulls`] keeps records of pulls and totals of traffic;
 //! [`swarms`] asks schedulers for running downloads. [`rpc`] serves members over gRPC. `operations` has what
-//! people and programs can do; `api` offers that as JSON and `console` as web pages, and `web` serves both.
+//! people and programs can do, `api` offers that as JSON, and `web` serves it.
+//!
+//! The console, the Kubernetes controller and the `server` that assembles all of them are crates of their own in this folder.
+#![allow(
+    missing_debug_implementations,
+    reason = "types are public only for the crates beside this one"
+)]
 
-mod api;
+pub mod api;
 pub mod authority;
 pub mod clusters;
-mod console;
 pub mod database;
 pub mod figures;
 pub mod hooks;
 pub mod images;
 pub mod imports;
 pub mod jobs;
-pub mod kubernetes;
 pub mod members;
 pub mod membership;
 pub mod metrics;
 pub mod oidc;
-mod operations;
+pub mod operations;
+#[cfg(any(test, feature = "testing"))]
+pub mod pending_mirrors;
 pub mod pulls;
 pub mod random;
 pub mod removals;
 pub mod rpc;
-pub mod server;
 mod sites;
-mod sort;
+pub mod sort;
 pub mod swarms;
-mod time;
+pub mod testing;
+pub mod time;
 pub mod users;
-mod web;
+pub mod web;

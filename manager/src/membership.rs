@@ -1,6 +1,6 @@
 //! The cluster's membership as a state machine. Pure.
 //!
-//! The manager's half of the rules in [`darner_service::directory`]:
+//! The manager's half of the rules in [`darner_service_directory`]:
 //!
 //! - A configuration version is `max(last + 1, Unix time in ms)`, and always above every version
 //!   that a member has reported. It changes with the schedulers, seeds, trust or clusters, not with

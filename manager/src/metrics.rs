@@ -16,7 +16,7 @@ darner_service::metrics! {
         version: Gauge = ("manager_configuration_version", "Version of the newest published configuration"),
         /// Accepted registrations.
         pub(crate) registrations: Counter = ("manager_registrations", "Registrations of hosts, repeated ones included"),
-        pub(crate) database_errors: Counter = ("manager_database_errors", "Failed attempts to open or write the database"),
+        pub database_errors: Counter = ("manager_database_errors", "Failed attempts to open or write the database"),
     }
 }
 
@@ -26,13 +26,13 @@ struct MemberRoleLabel {
 }
 
 impl ManagerMetrics {
-    pub(crate) fn hosts(&self, role: Role, count: usize) {
+    pub fn hosts(&self, role: Role, count: usize) {
         let role = role.to_string();
         let gauge = self.hosts.get_or_create_owned(&MemberRoleLabel { role });
         gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    pub(crate) fn version(&self, version: u64) {
+    pub fn version(&self, version: u64) {
         self.version.set(i64::try_from(version).unwrap_or(i64::MAX));
     }
 }

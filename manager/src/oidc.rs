@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_api::name::Name;
 use darner_api::users::UserRole;
-use darner_service::settings;
+use darner_service_settings::OidcSettings;
 use sha2::{Digest as _, Sha256};
 
 use crate::database::{DatabaseError, ManagerDatabase};
@@ -45,7 +45,7 @@ pub struct OidcLogin {
 
 #[derive(Debug)]
 struct OidcShared {
-    settings: settings::OidcSettings,
+    settings: OidcSettings,
     provider: Provider,
     database: ManagerDatabase,
 }
@@ -97,10 +97,7 @@ impl OidcLogin {
     ///
     /// # Errors
     /// The HTTP client cannot be created.
-    pub fn new(
-        settings: settings::OidcSettings,
-        database: ManagerDatabase,
-    ) -> Result<Self, ProviderError> {
+    pub fn new(settings: OidcSettings, database: ManagerDatabase) -> Result<Self, ProviderError> {
         let (issuer, client_id) = (settings.issuer.clone(), settings.client_id.clone());
         let provider = Provider::new(issuer, client_id, settings.client_secret.clone())?;
         Ok(Self {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::oci::ImageName;
-use darner_service::identity::ProcessIdentity;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_identity::ProcessIdentity;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,7 +18,6 @@ use crate::authority::Authority;
 use crate::authority::join_address::JoinAddress;
 use crate::authority::seal::Seal;
 use crate::clusters::Clusters;
-use crate::console::submissions::RecentSubmissions;
 use crate::database::ManagerDatabase;
 use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
@@ -27,9 +26,9 @@ use crate::imports::Imports;
 use crate::jobs::Jobs;
 use crate::jobs::pins::{ConfiguredPins, Pins};
 use crate::jobs::schedules::Schedules;
-use crate::kubernetes::mirror_pods::MirrorPods;
 use crate::members::Members;
 use crate::oidc::OidcLogin;
+use crate::pending_mirrors::PendingMirrors;
 use crate::pulls::PullHistory;
 use crate::removals::Removals;
 use crate::sites::ReportedSites;
@@ -37,86 +36,85 @@ use crate::swarms::SwarmsCache;
 use crate::users::password::PasswordHasher;
 use crate::users::throttle::Throttle;
 
-pub(crate) mod clusters;
-pub(crate) mod concealed;
-pub(crate) mod health;
-pub(crate) mod images;
+pub mod clusters;
+pub mod concealed;
+pub mod health;
+pub mod images;
 pub(crate) mod imports;
-pub(crate) mod jobs;
-pub(crate) mod join;
-pub(crate) mod live;
-pub(crate) mod log;
-pub(crate) mod members;
-pub(crate) mod named;
-pub(crate) mod outage;
-pub(crate) mod overview;
-pub(crate) mod page;
-pub(crate) mod people;
-pub(crate) mod pins;
-pub(crate) mod problem;
-pub(crate) mod pulls;
-pub(crate) mod removals;
-pub(crate) mod roles;
-pub(crate) mod rollout;
-pub(crate) mod schedules;
-pub(crate) mod session;
+pub mod jobs;
+pub mod join;
+pub mod live;
+pub mod log;
+pub mod members;
+pub mod named;
+pub mod outage;
+pub mod overview;
+pub mod page;
+pub mod people;
+pub mod pins;
+pub mod problem;
+pub mod pulls;
+pub mod removals;
+pub mod roles;
+pub mod rollout;
+pub mod schedules;
+pub mod session;
 pub(crate) mod sites;
-pub(crate) mod tasks;
-pub(crate) mod tokens;
-pub(crate) mod webhooks;
+pub mod tasks;
+pub mod tokens;
+pub mod webhooks;
 
 use live::EventStreams;
 
 /// Timeout until the response begins. The database's timeouts are shorter.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an operation waits for nodes. It leaves time for the response.
 const MAX_WAIT: Duration = RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(3));
 
 /// The state of all operations, which the gRPC services share.
 #[derive(Debug, Clone)]
-pub(crate) struct Api {
-    pub(crate) members: Members,
+pub struct Api {
+    pub members: Members,
     /// The clusters that members are divided into.
-    pub(crate) clusters: Clusters,
+    pub clusters: Clusters,
     /// Jobs that load content ahead of time.
-    pub(crate) jobs: Jobs,
+    pub jobs: Jobs,
     /// Schedules that create jobs.
-    pub(crate) schedules: Schedules,
-    pub(crate) pins: Pins,
+    pub schedules: Schedules,
+    pub pins: Pins,
     /// Webhooks that create jobs.
-    pub(crate) hooks: Hooks,
-    pub(crate) counters: NodeCounterTracker,
-    pub(crate) images: ImageCatalogHandle,
-    pub(crate) imports: Imports,
-    pub(crate) pulls: PullHistory,
+    pub hooks: Hooks,
+    pub counters: NodeCounterTracker,
+    pub images: ImageCatalogHandle,
+    pub imports: Imports,
+    pub pulls: PullHistory,
     pub(crate) sites: ReportedSites,
-    pub(crate) removals: Removals,
+    pub removals: Removals,
     /// Running downloads between nodes.
-    pub(crate) swarms: SwarmsCache,
+    pub swarms: SwarmsCache,
     /// The certificate authority; `None` in plain-text clusters.
-    pub(crate) authority: Option<Authority>,
+    pub authority: Option<Authority>,
     /// The database, for accounts, tokens and the audit log.
-    pub(crate) database: ManagerDatabase,
-    pub(crate) passwords: PasswordHasher,
+    pub database: ManagerDatabase,
+    pub passwords: PasswordHasher,
     /// Login with an identity provider, if configured.
-    pub(crate) oidc: Option<OidcLogin>,
-    pub(crate) join_address: JoinAddress,
+    pub oidc: Option<OidcLogin>,
+    pub join_address: JoinAddress,
     /// Whether the database ends with this pod.
-    pub(crate) is_temporary: bool,
+    pub is_temporary: bool,
     /// The image that new nodes need for their mirror.
-    pub(crate) mirror_image: Option<ImageName>,
+    pub mirror_image: Option<ImageName>,
     /// `None` outside Kubernetes.
-    pub(crate) mirror_pods: Option<MirrorPods>,
+    pub mirror_pods: Option<Arc<dyn PendingMirrors>>,
     throttle: Arc<Mutex<Throttle>>,
     started_at: Instant,
-    pub(crate) streams: EventStreams,
-    pub(crate) submissions: RecentSubmissions,
-    pub(crate) shutdown: ProcessShutdown,
+    pub streams: EventStreams,
+    pub shutdown: ProcessShutdown,
 }
 
 impl Api {
     /// Without a CA, an identity provider or pins from the settings. `seal` encrypts the secrets in the database.
-    pub(crate) fn new(
+    pub fn new(
         database: ManagerDatabase,
         members: Members,
         identity: ProcessIdentity,
@@ -150,7 +148,6 @@ impl Api {
             mirror_pods: None,
             throttle: Arc::default(),
             started_at: Instant::now(),
-            submissions: RecentSubmissions::default(),
             streams: EventStreams::new(shutdown.clone()),
             shutdown,
         }

@@ -16,7 +16,7 @@ use darner_api::pulls::views::{DiskView, PullView};
 use darner_api::pulls::waits::{PodWaits, WaitSample};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::Repository;
-use darner_proto::pulls::{HOUR_MS, PullId, PullOutcome, SettingsPlace};
+use darner_proto_reports::pulls::{HOUR_MS, PullId, PullOutcome, SettingsPlace};
 use darner_service::clock::now_ms;
 
 use crate::database::conditions::SqlConditions;
@@ -25,16 +25,16 @@ use crate::images::{ImageCatalogHandle, Visibility};
 use crate::membership::MemberKey;
 
 mod disk_rows;
-pub(crate) mod metrics;
-pub(crate) mod progress;
+pub mod metrics;
+pub mod progress;
 mod record_rows;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod total_rows;
-pub(crate) mod traffic_rows;
+pub mod traffic_rows;
 mod wait_rows;
-pub(crate) mod wait_writer;
-pub(crate) mod writer;
+pub mod wait_writer;
+pub mod writer;
 
 pub use record_rows::MAX_RECORD_BYTES;
 pub use total_rows::MAX_REPOSITORIES;
@@ -172,7 +172,7 @@ impl PullHistory {
     }
 
     /// Empty while the database fails, since the pages with these figures must still show the cluster's health.
-    pub(crate) async fn week(&self, scope: TrafficScope<'_>) -> WeekTraffic {
+    pub async fn week(&self, scope: TrafficScope<'_>) -> WeekTraffic {
         let read = async {
             let mut connection = self.database.read().await?;
             let week = traffic_rows::week(&mut connection, scope, now_ms()).await;

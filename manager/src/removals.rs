@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
-use darner_proto::removal::{MAX_REMOVALS, Removal};
+use darner_proto_reports::removal::{MAX_REMOVALS, Removal};
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 

@@ -6,19 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::PROTOCOL;
-use darner_proto::figures::Figures;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::manager::{Configuration, MAX_SCHEDULERS, MAX_SEEDS};
-use darner_proto::preheat::{MAX_ORDERS, OrderReport};
-use darner_proto::shortcoming;
-use darner_proto::wire;
 use darner_proto::wire::authority_server::AuthorityServer;
 use darner_proto::wire::manager_server::{Manager, ManagerServer};
-use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity};
-use darner_service::listener::{AcceptPolicy, Listener};
-use darner_service::own_address::{CallerAddresses, ColocatedRoles};
+use darner_proto::{PROTOCOL, wire};
+use darner_proto_reports::figures::Figures;
+use darner_proto_reports::preheat::{MAX_ORDERS, OrderReport};
+use darner_proto_reports::shortcoming;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::own_address::{CallerAddresses, ColocatedRoles};
+use darner_service_identity::listener::{AcceptPolicy, Listener};
+use darner_service_identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use prometheus_client::metrics::gauge::Gauge;
@@ -45,7 +44,7 @@ const MAX_MESSAGE: usize = (5 << 20) / (MAX_SCHEDULERS + MAX_SEEDS);
 /// reconnected before the old stream was noticed as dead.
 const MAX_WATCHERS: usize = MAX_MIRRORS + 2 * (MAX_SCHEDULERS + MAX_SEEDS);
 /// Maximum number of connections: one for each subscriber, and some for members that are leaving.
-pub(crate) const MAX_CONNECTIONS: usize = MAX_WATCHERS + 1024;
+pub const MAX_CONNECTIONS: usize = MAX_WATCHERS + 1024;
 /// Concurrent requests on one connection: a Watch and a request or two for each role in the
 /// process.
 const STREAMS_PER_CONNECTION: u32 = 32;
@@ -63,7 +62,7 @@ const MEMBERS: &[PeerRole] = &[
 ];
 
 #[derive(Debug)]
-pub(crate) struct ManagerService {
+pub struct ManagerService {
     api: Arc<Api>,
     colocated: ColocatedRoles,
     watchers: Arc<Semaphore>,
@@ -71,7 +70,7 @@ pub(crate) struct ManagerService {
 }
 
 impl ManagerService {
-    pub(crate) fn new(api: Arc<Api>, colocated: ColocatedRoles, metrics: ManagerMetrics) -> Self {
+    pub fn new(api: Arc<Api>, colocated: ColocatedRoles, metrics: ManagerMetrics) -> Self {
         Self {
             api,
             colocated,
@@ -81,7 +80,7 @@ impl ManagerService {
     }
 
     /// Serves members with all gRPC services, until the process drains and running requests are done.
-    pub(crate) async fn serve(
+    pub async fn serve(
         self,
         listener: Listener,
         identity: ProcessIdentity,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use darner_api::sites::{SiteInfo, SiteSums};
 use darner_proto::id::HostId;
-use darner_proto::pulls::HOUR_MS;
-use darner_proto::sites::{MAX_REPORTED_SITES, MAX_SITES, REPEAT_INTERVAL, SiteFigures};
 use darner_proto::wire;
+use darner_proto_reports::pulls::HOUR_MS;
+use darner_proto_reports::sites::{MAX_REPORTED_SITES, MAX_SITES, REPEAT_INTERVAL, SiteFigures};
 use parking_lot::Mutex;
 
 use crate::sort;

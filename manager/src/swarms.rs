@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::{Host, HostId, Role, TaskId};
-use darner_proto::swarms::{MAX_REPLY, Swarms as SchedulerReply};
 use darner_proto::wire;
 use darner_proto::wire::swarms_client::SwarmsClient;
-use darner_service::identity::{PeerRole, ProcessIdentity, Protocol};
+use darner_proto_reports::swarms::{MAX_REPLY, Swarms as SchedulerReply};
+use darner_service_identity::{PeerRole, ProcessIdentity, Protocol};
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use darner_service::clock::unix_time;
 
 /// The current Unix time in ms, signed as the database stores it.
-pub(crate) fn now() -> i64 {
+pub fn now() -> i64 {
     milliseconds(unix_time())
 }
 

@@ -23,10 +23,6 @@ pub const SESSION: Duration = Duration::from_secs(12 * 3600);
 pub const INVITATION: Duration = Duration::from_secs(24 * 3600);
 /// Timeout of a login: users may have to look up a password.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum lifetime of a personal access token.
-pub const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
-/// Prefix of tokens, so that scanners for leaked secrets recognise them.
-pub const TOKEN_PREFIX: &str = "darner_pat_";
 
 /// The stored hash of a random secret. It needs no salt or slow hash, as a random secret cannot be
 /// guessed.

@@ -7,29 +7,30 @@ use axum::http::{HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::Response;
 use axum::{Extension, Router, middleware};
 
+use crate::api;
 use crate::api::client_address::ApiClientAddress;
 use crate::api::listener::ApiListener;
 use crate::operations::Api;
 use crate::operations::live::MAX_STREAMS;
 use crate::operations::problem::Problem;
 use crate::users::credentials::ApiCredential;
-use crate::{api, console};
 
-pub(crate) mod handler;
-#[cfg(test)]
-mod tests;
+pub mod handler;
 
 /// Maximum number of connections, of which event streams may take half. The port is for operators and their tools, not
 /// for members.
-pub(crate) const MAX_CONNECTIONS: usize = 2 * MAX_STREAMS;
+pub const MAX_CONNECTIONS: usize = 2 * MAX_STREAMS;
 /// Timeout for open connections when the process drains.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The routes of the console, which is a crate of its own.
+pub type PageRoutes = Router<Api>;
+
 /// Serves until the process drains and running requests are done.
-pub(crate) async fn serve(listener: ApiListener, api: Api) {
+pub async fn serve(listener: ApiListener, api: Api, pages: PageRoutes) {
     let shutdown = api.shutdown.clone();
     let draining = shutdown.clone();
-    let mut routes = router(api);
+    let mut routes = router(api, pages);
     if let ApiListener::Local(_) = listener {
         routes = routes.layer(Extension(ApiCredential::LocalSocket));
     }
@@ -50,9 +51,9 @@ pub(crate) async fn serve(listener: ApiListener, api: Api) {
     }
 }
 
-pub(crate) fn router(api: Api) -> Router {
+pub(crate) fn router(api: Api, pages: PageRoutes) -> Router {
     api::router(&api)
-        .merge(console::router(&api))
+        .merge(pages)
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(middleware::map_response(add_security_headers))

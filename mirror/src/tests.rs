@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use darner_mock::{MANIFEST, MockImage, MockRegistry};
-use darner_service::config::{self, Flag, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::{Settings, UpstreamSettings};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_settings::config::{self, Flag, ProcessCommand, Sources};
+use darner_service_settings::{Settings, UpstreamSettings};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -63,7 +63,7 @@ impl RegistryFront {
             &settings,
             &metrics,
             &health,
-            darner_service::identity::ProcessIdentity::insecure(&Default::default()),
+            darner_service_identity::ProcessIdentity::insecure(&Default::default()),
             &shutdown,
         )
         .await

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::amounts::WaitCause;
 use crate::digest::Digest;
 use crate::geometry::{Geometry, MAX_SIZE};
 use crate::hash_states::StateRun;
@@ -12,7 +13,6 @@ use crate::name::{Reference, Repository};
 use crate::piece_map::PieceRun;
 use crate::piece_set::{PieceSet, ranges_to_wire};
 use crate::position::DownloadPosition;
-use crate::pulls::WaitCause;
 use crate::wire;
 
 /// `GET /v1/tasks/<digest>/availability`: a stream of [`Availability`] frames for as long as the
@@ -27,11 +27,11 @@ use crate::wire;
 ///
 /// `POST /v1/resolve`: takes a [`ResolveRequest`], returns a [`ResolveReply`].
 ///
-/// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see [`crate::outage::answer`].
+/// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see [`darner_proto_reports::outage::answer`].
 ///
-/// `POST /v1/claims`: see [`crate::outage::claims`].
+/// `POST /v1/claims`: see [`darner_proto_reports::outage::claims`].
 ///
-/// `POST /v1/registry`: see [`crate::outage::knowledge`].
+/// `POST /v1/registry`: see [`darner_proto_reports::outage::knowledge`].
 pub const PATH_PREFIX: &str = "/v1";
 /// `availability`, `pieces` and `doubt` for private content, by [the id of its task](Digest::private_task). Each request
 /// and each response carries a [`KEY_PROOF`]. With `?digest=&registry=&repository=`, a seed that has credentials of its
@@ -349,28 +349,24 @@ fn capped_backoff(ms: u32) -> Duration {
     Duration::from_millis(ms.into()).min(MAX_BACKOFF)
 }
 
-impl From<Option<WaitCause>> for wire::ReaderWait {
-    fn from(cause: Option<WaitCause>) -> Self {
-        match cause {
-            None => Self::Unspecified,
-            Some(WaitCause::Registry) => Self::Registry,
-            Some(WaitCause::Limit) => Self::Limit,
-            Some(WaitCause::Peer | WaitCause::Disk | WaitCause::Client | WaitCause::Cpu) => {
-                Self::Other
-            }
+pub(crate) fn reader_wait(cause: Option<WaitCause>) -> wire::ReaderWait {
+    match cause {
+        None => wire::ReaderWait::Unspecified,
+        Some(WaitCause::Registry) => wire::ReaderWait::Registry,
+        Some(WaitCause::Limit) => wire::ReaderWait::Limit,
+        Some(WaitCause::Peer | WaitCause::Disk | WaitCause::Client | WaitCause::Cpu) => {
+            wire::ReaderWait::Other
         }
     }
 }
 
-impl wire::ReaderWait {
-    /// To another node, a reader that waits for its disk or its children is a slow peer.
-    pub(crate) fn cause(self) -> Option<WaitCause> {
-        match self {
-            Self::Unspecified => None,
-            Self::Registry => Some(WaitCause::Registry),
-            Self::Limit => Some(WaitCause::Limit),
-            Self::Other => Some(WaitCause::Peer),
-        }
+/// To another node, a reader that waits for its disk or its children is a slow peer.
+pub(crate) fn wait_cause(wait: wire::ReaderWait) -> Option<WaitCause> {
+    match wait {
+        wire::ReaderWait::Unspecified => None,
+        wire::ReaderWait::Registry => Some(WaitCause::Registry),
+        wire::ReaderWait::Limit => Some(WaitCause::Limit),
+        wire::ReaderWait::Other => Some(WaitCause::Peer),
     }
 }
 
@@ -387,7 +383,7 @@ impl From<&Availability> for wire::Availability {
             complete: frame.complete,
             position: frame.position.map(Into::into),
             received_bytes: frame.received_bytes,
-            reader_wait: wire::ReaderWait::from(cause).into(),
+            reader_wait: reader_wait(cause).into(),
             reader_wait_age_ms: age_ms,
             last_byte_ms: frame.reader.last_byte.map(millis),
             found_unavailable: frame.reader.found_unavailable,
@@ -406,9 +402,7 @@ impl TryFrom<wire::Availability> for Availability {
         }
         let age = |ms: u32| Duration::from_millis(ms.into());
         let reader = ReaderReport {
-            wait: frame
-                .reader_wait()
-                .cause()
+            wait: wait_cause(frame.reader_wait())
                 .map(|cause| (cause, age(frame.reader_wait_age_ms))),
             last_byte: frame.last_byte_ms.map(age),
             found_unavailable: frame.found_unavailable,
@@ -491,46 +485,44 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
     }
 }
 
-impl wire::ResolveReply {
-    fn with_failure(self, cause: FailureCause) -> Self {
-        use wire::FailureCause as Wire;
-        let (named, status) = match cause {
-            FailureCause::Pending | FailureCause::Other => (Wire::Unspecified, 0),
-            FailureCause::Unreachable => (Wire::Unreachable, 0),
-            FailureCause::TimedOut => (Wire::TimedOut, 0),
-            FailureCause::RateLimited => (Wire::RateLimited, 0),
-            FailureCause::Status(status) => (Wire::Status, status),
-            FailureCause::TooLarge => (Wire::TooLarge, 0),
-            FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
-            FailureCause::RefusesAll => (Wire::RefusesAll, 0),
+fn with_failure(reply: wire::ResolveReply, cause: FailureCause) -> wire::ResolveReply {
+    use wire::FailureCause as Wire;
+    let (named, status) = match cause {
+        FailureCause::Pending | FailureCause::Other => (Wire::Unspecified, 0),
+        FailureCause::Unreachable => (Wire::Unreachable, 0),
+        FailureCause::TimedOut => (Wire::TimedOut, 0),
+        FailureCause::RateLimited => (Wire::RateLimited, 0),
+        FailureCause::Status(status) => (Wire::Status, status),
+        FailureCause::TooLarge => (Wire::TooLarge, 0),
+        FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
+        FailureCause::RefusesAll => (Wire::RefusesAll, 0),
 
-            FailureCause::RefusesWhileDown => (Wire::RefusesAll, 401),
-            FailureCause::NotContacted | FailureCause::RefusesNode => (Wire::NotContacted, 0),
-        };
-        Self {
-            pending: cause == FailureCause::Pending,
-            cause: named.into(),
-            status: status.into(),
-            ..self
-        }
+        FailureCause::RefusesWhileDown => (Wire::RefusesAll, 401),
+        FailureCause::NotContacted | FailureCause::RefusesNode => (Wire::NotContacted, 0),
+    };
+    wire::ResolveReply {
+        pending: cause == FailureCause::Pending,
+        cause: named.into(),
+        status: status.into(),
+        ..reply
     }
+}
 
-    fn failure(&self) -> Option<FailureCause> {
-        use wire::FailureCause as Wire;
-        Some(match self.cause() {
-            _ if self.pending => FailureCause::Pending,
-            Wire::Unspecified => return None,
-            Wire::Unreachable => FailureCause::Unreachable,
-            Wire::TimedOut => FailureCause::TimedOut,
-            Wire::RateLimited => FailureCause::RateLimited,
-            Wire::Status => FailureCause::Status(u16::try_from(self.status).ok()?),
-            Wire::TooLarge => FailureCause::TooLarge,
-            Wire::InvalidResponse => FailureCause::InvalidResponse,
-            Wire::RefusesAll if self.status == 401 => FailureCause::RefusesWhileDown,
-            Wire::RefusesAll => FailureCause::RefusesAll,
-            Wire::NotContacted => FailureCause::NotContacted,
-        })
-    }
+fn failure_of(reply: &wire::ResolveReply) -> Option<FailureCause> {
+    use wire::FailureCause as Wire;
+    Some(match reply.cause() {
+        _ if reply.pending => FailureCause::Pending,
+        Wire::Unspecified => return None,
+        Wire::Unreachable => FailureCause::Unreachable,
+        Wire::TimedOut => FailureCause::TimedOut,
+        Wire::RateLimited => FailureCause::RateLimited,
+        Wire::Status => FailureCause::Status(u16::try_from(reply.status).ok()?),
+        Wire::TooLarge => FailureCause::TooLarge,
+        Wire::InvalidResponse => FailureCause::InvalidResponse,
+        Wire::RefusesAll if reply.status == 401 => FailureCause::RefusesWhileDown,
+        Wire::RefusesAll => FailureCause::RefusesAll,
+        Wire::NotContacted => FailureCause::NotContacted,
+    })
 }
 
 impl From<&ResolveReply> for wire::ResolveReply {
@@ -570,7 +562,7 @@ impl From<&ResolveReply> for wire::ResolveReply {
                     whole_repository: withdrawal.whole_repository,
                     age_ms: withdrawal.age_ms,
                 }),
-                ..outcome(wire::ResolveOutcome::Unavailable).with_failure(failure.cause)
+                ..with_failure(outcome(wire::ResolveOutcome::Unavailable), failure.cause)
             },
         }
     }
@@ -612,7 +604,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             }),
             wire::ResolveOutcome::NotFound => Ok(Self::NotFound),
             wire::ResolveOutcome::Unavailable => {
-                let cause = reply.failure().unwrap_or(FailureCause::Other);
+                let cause = failure_of(&reply).unwrap_or(FailureCause::Other);
                 let withdrawal = reply.withdrawal.map(|withdrawal| Withdrawal {
                     whole_repository: withdrawal.whole_repository,
                     age_ms: withdrawal.age_ms,

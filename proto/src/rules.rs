@@ -3,7 +3,6 @@
 //!
 //! A node's own settings take precedence.
 
-use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -78,14 +77,6 @@ impl Rules {
             rule.message.login = None;
         }
         rules
-    }
-}
-
-impl fmt::Debug for Login {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login")
-            .field("username", &self.username)
-            .finish_non_exhaustive()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::amounts::WaitCause;
 use crate::digest::Digest;
 use crate::geometry::{COMMON_MAX_SIZE, Geometry, MAX_SIZE};
 use crate::id::{Host, HostId, Role, SigningKey, TaskId};
@@ -10,7 +11,6 @@ use crate::invalid::Invalid;
 use crate::name::Repository;
 use crate::piece_set::{PieceSet, ranges_from_wire, ranges_to_wire};
 use crate::position::DownloadPosition;
-use crate::pulls::WaitCause;
 use crate::wire;
 
 /// Which nodes a [`NodeMessage::Find`] asks for.

@@ -16,11 +16,11 @@ use darner_proto::peer::{
 };
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
-use darner_proto::preheat;
 use darner_proto::rules::{LimitRules, Login, Rules};
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, NodeMessage, SchedulerMessage};
 use darner_proto::trust::Trust;
 use darner_proto::wire;
+use darner_proto_reports::preheat;
 use prost::Message;
 
 const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -133,7 +133,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         received_bytes: 9,
         reader: ReaderReport {
             wait: Some((
-                darner_proto::pulls::WaitCause::Limit,
+                darner_proto::amounts::WaitCause::Limit,
                 std::time::Duration::from_millis(1500),
             )),
             last_byte: Some(std::time::Duration::from_secs(2)),

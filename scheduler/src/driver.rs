@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use darner_proto::id::TaskId;
 use darner_proto::scheduler::NodeMessage;
-use darner_proto::swarms::Swarms;
-use darner_proto::timeouts;
-use darner_proto::wire;
 use darner_proto::wire::scheduler_server::Scheduler as SchedulerRpc;
 use darner_proto::wire::swarms_server::Swarms as SwarmsRpc;
+use darner_proto::{timeouts, wire};
+use darner_proto_reports::swarms::Swarms;
 use darner_service::beat;
-use darner_service::identity::{PeerCaller, PeerRole};
-use darner_service::own_address::{CallerAddresses, ColocatedRoles};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::own_address::{CallerAddresses, ColocatedRoles};
+use darner_service_identity::{PeerCaller, PeerRole};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -373,10 +372,11 @@ fn explain(reason: CloseReason) -> (&'static str, Status) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::swarm::SchedulerOptions;
     use darner_proto::id::{Host, Role};
     use darner_service::metrics::MetricsRegistry;
+
+    use super::*;
+    use crate::swarm::SchedulerOptions;
 
     #[test]
     fn a_node_that_does_not_take_its_messages_is_disconnected_and_forgotten() {

@@ -4,20 +4,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use darner_proto::figures::Figures;
 use darner_proto::id::{Host, Role, parse_address};
 use darner_proto::invalid::Invalid;
 use darner_proto::wire::scheduler_server::SchedulerServer;
 use darner_proto::wire::swarms_server::SwarmsServer;
+use darner_proto_reports::figures::Figures;
 use darner_service::clock::now_ms;
-use darner_service::directory::{Directory, DirectoryError};
 use darner_service::health::{HealthPart, ProcessHealth};
-use darner_service::identity::{AcceptedCallers, PeerRole, ProcessIdentity};
-use darner_service::listener::{AcceptPolicy, Listener};
 use darner_service::metrics::MetricsRegistry;
-use darner_service::own_address::ColocatedRoles;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::own_address::ColocatedRoles;
+use darner_service_directory::{Directory, DirectoryError};
+use darner_service_identity::listener::{AcceptPolicy, Listener};
+use darner_service_identity::{AcceptedCallers, PeerRole, ProcessIdentity};
+use darner_service_settings::Settings;
 use tonic::service::Routes;
 use tonic::transport::Server;
 

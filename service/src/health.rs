@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::shortcoming::{Shortcoming, is_note};
+use darner_proto_reports::shortcoming::{Shortcoming, is_note};
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;

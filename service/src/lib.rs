@@ -1,28 +1,19 @@
-//! What the processes of Darner have in common: settings, logs, metrics, traces, health, ordered
-//! shutdown, identity and TLS, cluster membership, and the connection to the manager.
+//! What every process of Darner has: logs, metrics, traces, health, ordered shutdown, the clock and TCP.
 //!
-//! This crate does not depend on the mirror, the scheduler or the manager. The clients for Kubernetes and
-//! OpenTelemetry are crates of their own in this folder, so that most crates build without them.
+//! Settings, identity, the manager's client, gossip, and the clients for Kubernetes and OpenTelemetry are crates of their own in this
+//! folder. None of them depends on the mirror, the scheduler or the manager.
 
 pub mod access;
-pub mod admin;
 pub mod backoff;
 pub mod beat;
 pub mod clock;
-pub mod cloud;
-pub mod config;
-pub mod directory;
 pub mod fast_unpack;
 pub mod file_lock;
-pub mod gossip;
 pub mod health;
-pub mod identity;
 pub mod kubernetes;
-pub mod listener;
+pub mod member_files;
 pub mod metrics;
-pub mod own_address;
 pub mod pem;
-pub mod postgres_url;
 pub mod pre_pull_unpacker;
 pub mod printable;
 pub mod replace;
@@ -36,7 +27,4 @@ pub mod thread_times;
 pub mod threads;
 pub mod traces;
 pub mod trust;
-pub mod values;
 pub mod version;
-
-pub use config::settings;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use darner_proto::figures::Figures;
+use darner_proto_reports::figures::Figures;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode_registry;
@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
 mod classic;
-pub(crate) mod new_series;
+pub mod new_series;
 mod process;
 
 /// Declares a struct of metrics. A field is `name: Type = ("metric_name", "help")`, with the initial value as a third part

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use darner_proto::oci::ImageName;
-use darner_proto::preheat::MAX_ORDERS;
+use darner_proto_reports::preheat::MAX_ORDERS;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;

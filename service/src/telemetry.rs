@@ -20,7 +20,6 @@ use tracing_subscriber::{Layer, Registry};
 
 use crate::clock::system_time;
 use crate::printable::printable;
-use crate::settings::{LogFormat, LogSettings};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
@@ -70,35 +69,56 @@ pub fn certificate_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Cer
     })
 }
 
+/// `[log] format`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum LogFormat {
+    /// For people when standard error is a terminal, else JSON.
+    #[default]
+    Auto,
+    /// Lines for people.
+    Human,
+    /// One JSON object on each line.
+    Json,
+}
+
 /// Starts logging to standard error.
 ///
 /// # Errors
 /// The filter is not valid, or logging was started before.
-pub fn start(log: &LogSettings) -> Result<(), TelemetryError> {
-    start_to(log, io::IsTerminal::is_terminal(&io::stderr()), io::stderr)
+pub fn start(filter: &str, format: LogFormat) -> Result<(), TelemetryError> {
+    start_to(
+        filter,
+        format,
+        io::IsTerminal::is_terminal(&io::stderr()),
+        io::stderr,
+    )
 }
 
 /// Starts logging to `writer`; `terminal` says whether that is a terminal.
 ///
 /// # Errors
 /// As [`start`].
-pub fn start_to<W>(log: &LogSettings, terminal: bool, writer: W) -> Result<(), TelemetryError>
+pub fn start_to<W>(
+    filter: &str,
+    format: LogFormat,
+    terminal: bool,
+    writer: W,
+) -> Result<(), TelemetryError>
 where
     W: for<'writer> MakeWriter<'writer> + Send + Sync + 'static,
 {
-    let filter =
-        EnvFilter::builder()
-            .parse(&log.filter)
-            .map_err(|source| TelemetryError::Filter {
-                filter: log.filter.clone(),
-                source,
-            })?;
+    let filter = EnvFilter::builder()
+        .parse(filter)
+        .map_err(|source| TelemetryError::Filter {
+            filter: filter.to_owned(),
+            source,
+        })?;
     // The Kubernetes client logs responses that it cannot parse, which may hold Secrets. Its callers log its errors.
     let filter = filter.and(filter_fn(|event| {
         !event.target().starts_with("kube_client")
     }));
     tracing_subscriber::registry()
-        .with(layer(log.format, terminal, writer).with_filter(filter))
+        .with(layer(format, terminal, writer).with_filter(filter))
         .try_init()
         .map_err(TelemetryError::Started)?;
     std::panic::set_hook(Box::new(log_panic));

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use darner_mirror_exchange::parallelism::ReadParallelism;
-use darner_mirror_swarm::sessions::{SessionInput, Sessions};
+use darner_mirror_peer_client::sessions::{SessionInput, Sessions};
+use darner_mirror_piece_planner::parallelism::ReadParallelism;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};

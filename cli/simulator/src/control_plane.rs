@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
-use darner_mirror_swarm::sessions::{SessionInput, SessionOutput};
+use darner_mirror_peer_client::sessions::{SessionInput, SessionOutput};
+use darner_mirror_piece_planner::download::DownloadEvent as TaskEvent;
 use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage, split_owners};

@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::{
+use darner_mirror_peer_client::sessions::{SessionInput, TaskEvent as SessionTaskEvent};
+use darner_mirror_piece_planner::download::{
     DownloadAction, DownloadEvent as TaskEvent, DownloadState, SourceFailure,
 };
-use darner_mirror_swarm::sessions::{SessionInput, TaskEvent as SessionTaskEvent};
 use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};

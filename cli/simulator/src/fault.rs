@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::RequestEnd;
+use darner_mirror_piece_planner::download::RequestEnd;
 use darner_proto::id::Role;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
@@ -180,7 +180,7 @@ fn parse_span(text: &str) -> Result<(Duration, Duration), String> {
 
 /// `3s`, `500ms`, `10m`, `0.5ms`.
 pub(crate) fn parse_time(text: &str) -> Result<Duration, String> {
-    Ok(darner_service::values::duration(text)?.for_flag())
+    Ok(darner_service_settings::values::duration(text)?.for_flag())
 }
 
 impl World {

@@ -6,17 +6,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::DownloadState;
-use darner_mirror_exchange::parallelism::ReadParallelism;
-use darner_mirror_exchange::window_memory::WindowShares;
-use darner_mirror_swarm::sessions::Sessions;
+use darner_mirror_peer_client::sessions::Sessions;
+use darner_mirror_piece_planner::download::DownloadState;
+use darner_mirror_piece_planner::parallelism::ReadParallelism;
+use darner_mirror_piece_planner::window_memory::WindowShares;
+use darner_proto::amounts::WaitCause;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::Repository;
 use darner_proto::peer::ReaderReport;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
-use darner_proto::pulls::WaitCause;
 use darner_proto::timeouts;
 use darner_scheduler::swarm::SessionId;
 

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
-use darner_mirror_exchange::uploads::{UploadChildId, UploadEvent as Upload};
+use darner_mirror_piece_planner::download::DownloadEvent as TaskEvent;
+use darner_mirror_piece_planner::uploads::{UploadChildId, UploadEvent as Upload};
 use darner_proto::hash_states::pieces_per_run;
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;

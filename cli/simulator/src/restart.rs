@@ -1,7 +1,7 @@
 //! A host whose process ends and starts again. It keeps its store, and its clients ask again.
 
-use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
-use darner_mirror_swarm::sessions::{SessionInput, Sessions};
+use darner_mirror_peer_client::sessions::{SessionInput, Sessions};
+use darner_mirror_piece_planner::download::DownloadEvent as TaskEvent;
 use darner_proto::piece_set::PieceSet;
 
 use crate::fault::{RESTART, SimFaultEvent};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use darner_service::values;
+use darner_service_settings::values;
 
 use crate::fault::{self, SimFault};
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use darner_mirror_exchange::download::MAX_CLOCK_STEP;
+use darner_mirror_piece_planner::download::MAX_CLOCK_STEP;
+use darner_proto::amounts::WaitCause;
 use darner_proto::id::Role;
-use darner_proto::pulls::WaitCause;
 
 use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, World};

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::{DownloadEvent as TaskEvent, RequestEnd};
-use darner_mirror_exchange::uploads::UploadEvent as Upload;
+use darner_mirror_piece_planner::download::{DownloadEvent as TaskEvent, RequestEnd};
+use darner_mirror_piece_planner::uploads::UploadEvent as Upload;
 use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::FailureKind;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use darner_mirror_exchange::download::RequestEnd;
-use darner_mirror_exchange::uploads::{
+use darner_mirror_piece_planner::download::RequestEnd;
+use darner_mirror_piece_planner::uploads::{
     Holding, UploadAction, UploadChildId, UploadEvent as Upload, Uploads,
 };
 use darner_proto::peer::Priority;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::{BlobServer, DownloadEvent as TaskEvent};
+use darner_mirror_piece_planner::download::{BlobServer, DownloadEvent as TaskEvent};
 use darner_proto::id::Role;
 use darner_proto::scheduler::ReturnReason;
 

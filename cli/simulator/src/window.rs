@@ -1,10 +1,10 @@
 //! Downloads into windows, and their clients.
 
-use darner_mirror_exchange::download::{
+use darner_mirror_peer_client::sessions::SessionInput;
+use darner_mirror_piece_planner::download::{
     DownloadAction, DownloadEvent, DownloadState, RuntimeLayer, WindowPlan, WindowRole,
 };
-use darner_mirror_exchange::window_memory::WindowClaim;
-use darner_mirror_swarm::sessions::SessionInput;
+use darner_mirror_piece_planner::window_memory::WindowClaim;
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Outcome};

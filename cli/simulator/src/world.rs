@@ -5,8 +5,10 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::{DownloadAction, DownloadEvent as TaskEvent, RequestEnd};
-use darner_mirror_swarm::sessions::{SessionInput, SessionOutput};
+use darner_mirror_peer_client::sessions::{SessionInput, SessionOutput};
+use darner_mirror_piece_planner::download::{
+    DownloadAction, DownloadEvent as TaskEvent, RequestEnd,
+};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::SessionId;

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_cli_images::pull::MAX_CONCURRENT_BLOBS;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use oci_distribution::client::{ClientConfig, ClientProtocol};
@@ -14,7 +15,6 @@ use oci_distribution::secrets::RegistryAuth;
 use oci_distribution::{Client, Reference};
 
 use super::image::DemoImage;
-use crate::pull::MAX_CONCURRENT_BLOBS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 const CA_VARIABLE: &str = "SSL_CERT_FILE";

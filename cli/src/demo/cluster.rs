@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use darner_manager::authority::Authority;
-use darner_manager::server::ManagerInstance;
+use darner_manager_server::ManagerInstance;
 use darner_mirror::server::MirrorServer;
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
 use darner_scheduler::server::BoundScheduler;
-use darner_service::config::{self, Flag, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::secret::Secret;
-use darner_service::settings::{Settings, UpstreamSettings};
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_identity::{IdentityMetrics, ProcessIdentity};
+use darner_service_settings::config::{self, Flag, ProcessCommand, Sources};
+use darner_service_settings::{Settings, UpstreamSettings};
 use futures_util::future::join_all;
 
 use super::counts::{Fetched, sum};

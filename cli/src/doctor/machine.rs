@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use darner_mirror::frontends::diagnosis::HostSettings;
-use darner_service::listener::try_bind;
+use darner_mirror::local_api::diagnosis::HostSettings;
+use darner_service_identity::listener::try_bind;
 use darner_setup::Finding;
 use tokio::time::Instant;
 

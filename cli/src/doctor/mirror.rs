@@ -5,22 +5,22 @@ use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use darner_mirror::frontends::diagnosis::{
+use darner_cli_images::pull::connection::{authorized, bearer};
+use darner_cli_images::pull::{MirrorApi, PullError};
+use darner_mirror::local_api::diagnosis::{
     CHECK_PATH, MirrorDescription, RELAY_CHECK_PATH, RelayCheck,
 };
 use darner_mirror_upstream::diagnosis::{RegistryCheck, RegistryDescription};
 use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::TOKEN_FILE;
-use darner_service::identity::local::{AUTHORITY, DIRECTORY};
-use darner_service::settings::Settings;
+use darner_proto_reports::pulls::TOKEN_FILE;
+use darner_service_identity::local::{AUTHORITY, DIRECTORY};
+use darner_service_settings::Settings;
 use darner_setup::Finding;
 use reqwest::Method;
 use reqwest::header::HeaderValue;
 use rustix::fs::{Mode, OFlags};
 
-use crate::pull::connection::{authorized, bearer};
-use crate::pull::{MirrorConnection, PullError};
 use crate::setup::test_pull::MirrorProbeError;
 use crate::up::reachable;
 
@@ -31,7 +31,7 @@ const MAX_TOKEN: u64 = 256;
 pub(super) struct FoundMirror {
     pub(super) listen: SocketAddr,
     /// `None` if no mirror answers.
-    pub(super) connection: Option<MirrorConnection>,
+    pub(super) connection: Option<MirrorApi>,
     pub(super) description: Option<MirrorDescription>,
     pub(super) findings: Vec<Finding>,
 }
@@ -39,7 +39,7 @@ pub(super) struct FoundMirror {
 /// The process in which the mirror's checks of registries run.
 #[derive(Debug)]
 pub(super) enum RegistryChecker<'a> {
-    Mirror(&'a MirrorConnection, &'a MirrorDescription),
+    Mirror(&'a MirrorApi, &'a MirrorDescription),
     /// This one, before a mirror has started.
     Local(Box<Upstreams>),
 }
@@ -109,12 +109,12 @@ fn relay_finding(address: &str, check: Result<RelayCheck, PullError>) -> Finding
 }
 
 /// Uses plain HTTP if the mirror accepts that.
-async fn connect(given: &Settings, listen: SocketAddr) -> Result<MirrorConnection, PullError> {
+async fn connect(given: &Settings, listen: SocketAddr) -> Result<MirrorApi, PullError> {
     let connection = if given.registry.tls && !given.registry.listen.ip().is_loopback() {
         let ca = fs::read_to_string(given.data_dir.join(DIRECTORY).join(AUTHORITY)).ok();
-        MirrorConnection::new(&format!("https://{listen}"), ca.as_deref())?
+        MirrorApi::new(&format!("https://{listen}"), ca.as_deref())?
     } else {
-        MirrorConnection::new(&format!("http://{listen}"), None)?
+        MirrorApi::new(&format!("http://{listen}"), None)?
     };
     connection.ping().await?;
     Ok(connection)

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use darner_mirror::frontends::diagnosis::HostSettings;
-use darner_service::identity::{DEPENDENT_PARTS, HEALTH_PART};
+use darner_cli_images::pull::connection::read_json;
+use darner_cli_images::pull::{MirrorApi, PullError};
+use darner_mirror::local_api::diagnosis::HostSettings;
+use darner_service_identity::{DEPENDENT_PARTS, HEALTH_PART};
 use darner_setup::Finding;
 use serde::Deserialize;
 
-use crate::pull::connection::read_json;
-use crate::pull::{MirrorConnection, PullError};
 use crate::setup::test_pull::MirrorProbeError;
 use crate::up::reachable;
 
@@ -38,7 +38,7 @@ pub(super) async fn run_checks(settings: &HostSettings) -> Vec<Finding> {
 
 pub(crate) async fn fetch_readyz(admin: &str) -> Result<ReadyzResponse, PullError> {
     let path = "/readyz";
-    let admin = MirrorConnection::new(admin, None)?;
+    let admin = MirrorApi::new(admin, None)?;
     read_json(path, admin.send(path, admin.local(path)).await?).await
 }
 

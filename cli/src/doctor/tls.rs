@@ -3,11 +3,11 @@
 
 use std::{fs, io};
 
-use darner_mirror::frontends::diagnosis::HostSettings;
-use darner_service::identity::local::{AUTHORITY, DIRECTORY};
+use darner_cli_images::pull::MirrorApi;
+use darner_mirror::local_api::diagnosis::HostSettings;
+use darner_service_identity::local::{AUTHORITY, DIRECTORY};
 use darner_setup::{Finding, HostRoot, RuntimeTls};
 
-use crate::pull::MirrorConnection;
 use crate::setup::test_pull::MirrorProbeError;
 
 const SETUP: &str = "`darner setup`";
@@ -88,7 +88,7 @@ fn without_tls(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
 /// Checks that the mirror's certificate is signed by the CA that runtimes trust.
 async fn check_certificate(mirror: &str, authority: &str) -> Finding {
     let url = mirror.replacen("http://", "https://", 1);
-    let pinged = async { MirrorConnection::new(&url, Some(authority))?.ping().await }.await;
+    let pinged = async { MirrorApi::new(&url, Some(authority))?.ping().await }.await;
     match pinged.map_err(MirrorProbeError::from) {
         Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its CA"),
         Err(error) => Finding::failure("tls", url, error.to_string())

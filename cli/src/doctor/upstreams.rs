@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use darner_mirror::frontends::diagnosis::{HostSettings, MAX_CONCURRENT_CHECKS};
+use darner_mirror::local_api::diagnosis::{HostSettings, MAX_CONCURRENT_CHECKS};
 use darner_mirror_upstream::diagnosis::{
     CheckFault, CheckFaultKind, RegistryCheck, RegistryDescription,
 };
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
-use darner_service::config::{HUB, KNOWN};
+use darner_service_settings::config::{HUB, KNOWN};
 use darner_setup::{Finding, Level};
 use futures_util::stream::{self, StreamExt as _};
 use reqwest::StatusCode;
@@ -282,8 +282,8 @@ fn skewed(skew: Duration) -> Finding {
 mod tests {
     use darner_mirror_upstream::Upstreams;
     use darner_service::metrics::MetricsRegistry;
-    use darner_service::settings;
     use darner_service::shutdown::ProcessShutdown;
+    use darner_service_settings::UpstreamSettings;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
@@ -357,7 +357,7 @@ mod tests {
                 let _ = stream.write_all(response.as_bytes()).await;
             }
         });
-        let given = settings::UpstreamSettings::new("r.example".parse().unwrap(), url, 1);
+        let given = UpstreamSettings::new("r.example".parse().unwrap(), url, 1);
         let settings = std::slice::from_ref(&given);
         let upstreams = Upstreams::new(settings, &MetricsRegistry::default(), &shutdown).unwrap();
         let images = ["r.example/a:v1", "other.example/a:v1"].map(|image| image.parse().unwrap());

@@ -10,12 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use darner_cli_client::output::say;
 use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, send};
 use darner_service::shutdown::ProcessShutdown;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-
-use crate::run::say;
 
 /// A fifth of the unit's `WatchdogSec`.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(4);

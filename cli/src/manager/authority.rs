@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use darner_api::members::JoinTokenInfo;
+use darner_cli_admin::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, WithJson, live_names};
+use darner_cli_client::output;
 use darner_manager::authority::join_address::JoinAddress;
 use darner_manager::authority::{Authority, RevokeOutcome};
 use darner_manager::database::{DatabaseLocation, ManagerDatabase};
 use darner_proto::id::{HostId, Role};
-use darner_service::config::ProcessCommand;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
+use darner_service_settings::config::ProcessCommand;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::json;
 
-use crate::api_commands::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, WithJson, live_names};
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
@@ -37,7 +38,7 @@ pub(super) enum ManagerTokenSubcommand {
         #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         uses: u32,
         /// How long it is valid
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::flags::seconds)]
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = darner_cli_client::flags::seconds)]
         expires: Duration,
         #[command(flatten)]
         output: OutputFlags,
@@ -160,7 +161,7 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
             "{node}: its certificates are revoked; every process refuses them within a minute"
         ));
         if revoked == RevokeOutcome::Unlisted {
-            run::say(format_args!(
+            output::say(format_args!(
                 "warning: no process of the id {node} is known here; see with `darner nodes` whether that is how it is written"
             ));
         }
@@ -211,7 +212,7 @@ async fn with_authority(
     match acted.await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            run::say(format_args!("error: {error:#}"));
+            output::say(format_args!("error: {error:#}"));
             ExitCode::FAILURE
         }
     }

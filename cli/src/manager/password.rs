@@ -3,13 +3,14 @@
 use std::process::ExitCode;
 
 use darner_api::name::Name;
+use darner_cli_admin::read_new_password;
+use darner_cli_client::output;
 use darner_manager::database::{DatabaseLocation, ManagerDatabase};
 use darner_manager::users::local::reset_password;
-use darner_service::config::ProcessCommand;
+use darner_service_settings::config::ProcessCommand;
 use prometheus_client::metrics::counter::Counter;
 
 use super::authority::AUDIT_ACTOR;
-use crate::api_commands::read_new_password;
 use crate::run::{self, RoleArgs};
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +31,7 @@ impl ResetPassword {
         match reset(DatabaseLocation::of(&settings), self.account).await {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                run::say(format_args!("error: {error:#}"));
+                output::say(format_args!("error: {error:#}"));
                 ExitCode::FAILURE
             }
         }
@@ -51,7 +52,7 @@ async fn reset(location: DatabaseLocation, name: Name) -> anyhow::Result<()> {
     let outcome = reset_password(&database, AUDIT_ACTOR, name.clone(), &password).await;
     database.close().await;
     outcome?;
-    run::say(format_args!(
+    output::say(format_args!(
         "{name} has the new password; its sessions have ended, and its API tokens stay valid"
     ));
     Ok(())

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_cli_images::pull::docker_config;
 use darner_mirror_upstream::password_in;
 use darner_proto::oci::ImageName;
 use darner_service::pre_pull_unpacker::PULL_TIMEOUT;
@@ -14,8 +15,6 @@ use darner_service::secret::Secret;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::timeout;
-
-use crate::pull::docker_config;
 
 /// Bytes of a client's error that fit into a report to the manager.
 const MAX_ERROR: usize = 200;

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::pin::pin;
 
 use darner_mirror_imports::{IMPORTS_FILE, ImportsFile};
-use darner_service::config::ProcessCommand;
-use darner_service::settings::Settings;
 use darner_service_kubernetes::DaemonSet;
+use darner_service_settings::Settings;
+use darner_service_settings::config::ProcessCommand;
 
 /// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's database, or the files
 /// of other programs.
@@ -31,7 +31,7 @@ const MIRROR_FILES: [&str; 17] = [
     "mirror.pid",
     "node-authorities",
     IMPORTS_FILE,
-    darner_proto::pulls::TOKEN_FILE,
+    darner_proto_reports::pulls::TOKEN_FILE,
 ];
 /// Extensions of those files while they are written.
 const PARTIAL: [&str; 2] = [".new", ".darner-new"];

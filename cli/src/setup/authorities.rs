@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use darner_mirror_upstream::RuntimeAuthorities;
 use darner_proto::name::RegistryName;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
 use darner_setup::{ContainerdAuthorities, HostRoot};
 use reqwest::Url;
 

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use darner_mirror::server::RuntimeSettings;
-use darner_mirror_registry::RuntimeRequests;
+use darner_mirror_registry_api::RuntimeRequests;
 use darner_proto::id::Role;
-use darner_proto::outage::runtimes::RuntimeCovers;
-use darner_service::settings::Settings;
+use darner_proto_reports::outage::runtimes::RuntimeCovers;
+use darner_service_settings::Settings;
 use darner_setup::{HostRoot, RuntimeSigns, runtime_covers};
 
 use crate::up::reachable;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use darner_cli_client::mirror_connection::MirrorConnection;
+use darner_cli_images::pull::MirrorApi;
 use darner_setup::{NodeCommand, SetupOptions};
 use futures_util::{Stream, stream};
 use reqwest::{Method, Url};
 use serde::Deserialize;
-
-use crate::pull::MirrorConnection;
 
 const PATH: &str = "/failing-registries";
 /// Between a response and the next request.
@@ -37,6 +37,6 @@ async fn ask(options: Option<SetupOptions>) -> Option<Vec<String>> {
         })
         .ok()?;
     let request = mirror.request(Method::GET, PATH);
-    let list: FailingList = mirror.json(PATH, request).await.ok()?;
+    let list: FailingList = MirrorApi(mirror).json(PATH, request).await.ok()?;
     Some(list.registries)
 }

@@ -1,9 +1,8 @@
 //! Finds the CA by which runtimes verify the mirror. Without TLS, a program that takes a stopped mirror's port gets their credentials.
 
+use darner_cli_client::mirror_connection::LOCAL_MIRROR;
+use darner_cli_images::pull::MirrorApi;
 use darner_setup::{SetupChoices, SetupError, SetupRun};
-
-use crate::mirror_connection::LOCAL_MIRROR;
-use crate::pull::MirrorConnection;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AuthorityError {
@@ -81,15 +80,12 @@ async fn find(session: &SetupRun, mirror: &str) -> Result<Option<String>, Author
 
 /// `None` if no mirror answers, and `Some(None)` from one without TLS.
 async fn offered_at(mirror: &str) -> Option<Option<String>> {
-    let description = MirrorConnection::new(mirror, None)
-        .ok()?
-        .describe(None)
-        .await;
+    let description = MirrorApi::new(mirror, None).ok()?.describe(None).await;
     Some(description.ok()?.authority)
 }
 
 async fn verifies(mirror: &str, authority: &str) -> bool {
-    match MirrorConnection::new(&secured(mirror), Some(authority)) {
+    match MirrorApi::new(&secured(mirror), Some(authority)) {
         Ok(connection) => connection.ping().await.is_ok(),
         Err(_) => false,
     }

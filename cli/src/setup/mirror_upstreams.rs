@@ -1,13 +1,12 @@
 //! Asks a mirror where it reads its registries. That decides which hosts.toml files can be adopted.
 
+use darner_cli_images::pull::MirrorApi;
 use darner_mirror_upstream::diagnosis::RegistryDescription;
 use darner_setup::{MirrorUpstream, SetupOptions};
 
-use crate::pull::MirrorConnection;
-
 /// Empty if the mirror does not respond. Then no file with other hosts is adopted.
 pub(super) async fn ask(options: &SetupOptions) -> Vec<MirrorUpstream> {
-    if let Ok(mirror) = MirrorConnection::new(&options.mirror, options.ca.as_deref())
+    if let Ok(mirror) = MirrorApi::new(&options.mirror, options.ca.as_deref())
         && let Ok(description) = mirror.describe(None).await
     {
         return from_descriptions(&description.registries);

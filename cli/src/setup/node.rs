@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use darner_cli_client::output::{say, say_lines, show};
 use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 use darner_setup::{FailingRegistries, NodeCommand, NodeError};
@@ -12,7 +13,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::{failing_registries, mirror_upstreams};
-use crate::run::{say, say_lines, show};
 
 /// The interval of `--keep`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,15 +1,14 @@
 //! Tests the mirror with the client of `darner pull`: resolves an image as each runtime names it, and pulls it.
 
+use darner_cli_client::created::temporary_directory;
+use darner_cli_client::mirror_connection::parse_mirror;
+use darner_cli_images::pull::client::{PullClient, RegistryNaming};
+use darner_cli_images::pull::{self, MirrorApi, PlatformChoice, PullError, progress};
 use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
 use darner_setup::{FoundRuntime, ProbeFailure, ProbeReport, RuntimeFamily, SetupOptions};
-
-use crate::mirror_connection::parse_mirror;
-use crate::pull::client::{PullClient, RegistryNaming};
-use crate::pull::{self, MirrorConnection, PlatformChoice, PullError, progress};
-use crate::run::temporary_directory;
 
 /// A small public image for all platforms.
 const IMAGE: &str = "docker.io/library/hello-world:latest";
@@ -112,7 +111,7 @@ pub(crate) async fn prove(
     let Some(probe) = probe else {
         return Ok(proof);
     };
-    let mirror = &MirrorConnection::new(&options.mirror, options.ca.as_deref())?;
+    let mirror = &MirrorApi::new(&options.mirror, options.ca.as_deref())?;
     mirror.ping().await?;
     let answers = format!("the mirror at {} answers", mirror.url());
     proof.shown.push(answers);
@@ -147,7 +146,7 @@ fn untested(runtime: RuntimeFamily, registry: &RegistryName) -> String {
 
 /// Resolves the image as each runtime does, and checks that all get the same digest.
 pub(crate) async fn ask(
-    mirror: &MirrorConnection,
+    mirror: &MirrorApi,
     image: &ImageName,
     runtimes: &[RuntimeFamily],
 ) -> Result<Vec<String>, MirrorProbeError> {

@@ -14,13 +14,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_registry::RuntimeRequests;
+use darner_mirror_registry_api::RuntimeRequests;
 use darner_proto::id::Role;
 use darner_service::health::ProcessHealth;
-use darner_service::identity::local::{AUTHORITY, DIRECTORY};
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_identity::local::{AUTHORITY, DIRECTORY};
+use darner_service_settings::Settings;
 use darner_setup::{HostRoot, SetupError, why_host_bypasses};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;

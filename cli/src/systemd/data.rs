@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_cli_client::output;
 
 use super::{DATA_DIR, USER, output_of};
-use crate::run;
 
 /// In the service's directory. A copy that was interrupted is not taken for the service's data.
 const PARTIAL_COPY: &str = ".partial-copy";
@@ -48,7 +48,7 @@ pub(super) fn take_over(given: Option<PathBuf>, to: &Path, name: &str) -> Result
         None => match users_directory().filter(has_run) {
             Some(found) if is_empty => found,
             Some(found) if !lock_file(to, name).exists() => {
-                run::say(format_args!(
+                output::say(format_args!(
                     "warning: the service does not get the data in {}, since {} is not empty",
                     found.display(),
                     to.display()
@@ -59,7 +59,7 @@ pub(super) fn take_over(given: Option<PathBuf>, to: &Path, name: &str) -> Result
         },
     };
     check_unused(&from, name)?;
-    run::say(format_args!(
+    output::say(format_args!(
         "Copying {} to {}. You can remove the original afterwards.",
         from.display(),
         to.display()

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use darner_cli_client::output;
 use darner_proto::id::Role;
-use darner_service::config::{self, Machine, Sources};
 use darner_service::replace::replace;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
+use darner_service_settings::config::{self, Machine, Sources};
 use toml::{Table, Value};
 
 use super::{DATA_DIR, ServiceRole, USER, output_of, read_if_present};
-use crate::run;
 
 /// Where the unit shows containerd's layers to the process.
 const RUNTIME_CONTENT: &str = "/run/containerd-content";
@@ -165,7 +165,7 @@ impl Drop for ReplacedFile {
             None => fs::remove_file(&self.path).map_err(Into::into),
         };
         if let Err(error) = restored {
-            run::say(format_args!(
+            output::say(format_args!(
                 "warning: cannot restore {}: {error:#}",
                 self.path.display()
             ));

@@ -5,13 +5,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use darner_cli_images::pull::MirrorApi;
 use darner_service::secret::Secret;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::output_of;
-use crate::mirror_connection::MirrorConnection;
 use crate::up::reachable;
 
 /// A process retries an unreachable manager for ever.
@@ -63,7 +63,7 @@ impl SystemdUnit {
     }
 
     async fn wait_until_ready(&self, admin: SocketAddr, manager: Option<&str>) -> Result<()> {
-        let node = MirrorConnection::new(&format!("http://{}", reachable(admin)), None)?;
+        let node = MirrorApi::new(&format!("http://{}", reachable(admin)), None)?;
         let started = Instant::now();
         while started.elapsed() < START_TIMEOUT {
             let reaches_manager = match manager {

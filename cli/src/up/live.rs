@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::LogSettings;
 use darner_service::telemetry::{self, TelemetryError};
+use darner_service_settings::LogSettings;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::MissedTickBehavior;
 
@@ -36,7 +36,9 @@ impl LiveStatusLine {
     /// Starts the process's log in such a way that it and the line do not write over each other.
     pub(super) fn start_log(&self, log: &LogSettings) -> Result<(), TelemetryError> {
         let line = self.line.clone();
-        telemetry::start_to(log, true, move || StatusLineLogWriter(line.clone()))
+        telemetry::start_to(&log.filter, log.format, true, move || {
+            StatusLineLogWriter(line.clone())
+        })
     }
 
     /// Shows what `metrics` have counted, from now on.

@@ -1,7 +1,7 @@
 //! What a mirror has served, in one line.
 
 use bytesize::ByteSize;
-use darner_proto::figures::Figures;
+use darner_proto_reports::figures::Figures;
 
 /// Such as `served 12 requests, 34.5 MiB: store 20.0 MiB, upstream 14.5 MiB`.
 pub(super) fn line(figures: &Figures) -> String {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use darner_proto::id::Role;
 use darner_service::secret::Secret;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
 
 use super::{address_of, reachable};
 use crate::run::NamedListenAddress;

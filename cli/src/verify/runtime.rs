@@ -1,9 +1,9 @@
 //! `darner verify --runtime`: checks that the pull of this command's own container went through the mirror.
 
+use darner_cli_images::pull::{MirrorApi, PullError};
 use reqwest::Url;
 
 use crate::doctor::state::fetch_readyz;
-use crate::pull::{MirrorConnection, PullError};
 use crate::up::reachable;
 
 /// The longest time from a runtime's last request for an image until its container runs.
@@ -11,7 +11,7 @@ const MAX_IDLE_SECONDS: u64 = 60;
 
 /// Why the runtime bypasses the mirror at `via`, if it does.
 pub(super) async fn bypass(via: &Url) -> Result<Option<String>, PullError> {
-    let mirror = MirrorConnection::new(via.as_str(), None)?;
+    let mirror = MirrorApi::new(via.as_str(), None)?;
     let description = mirror.describe(None).await?;
     let admin = reachable(description.settings.admin);
     let mut state = fetch_readyz(&format!("http://{admin}")).await?;

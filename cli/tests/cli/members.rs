@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_swarm::keepers::SchedulerSelector;
-use darner_mirror_swarm::sessions::{SessionInput, SessionOutput, Sessions};
+use darner_mirror_peer_client::keepers::SchedulerSelector;
+use darner_mirror_peer_client::sessions::{SessionInput, SessionOutput, Sessions};
 use darner_proto::digest::Digest;
 use darner_proto::gossip::{Member, MemberDetails};
 use darner_proto::id::{Host, HostId, Role};
@@ -16,7 +16,7 @@ use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::{
     SchedulerAction, SchedulerEvent, SchedulerOptions, SchedulerState, SessionId,
 };
-use darner_service::gossip::members::{KEEPERS, rank};
+use darner_service_gossip::members::{KEEPERS, rank};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

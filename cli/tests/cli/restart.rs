@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use darner_mirror_swarm::sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
+use darner_mirror_peer_client::sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::id::{Host, HostId, Role, TaskId};

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::scene::Scene;
-use darner_proto::figures::Figures;
 use darner_proto::id::{Host, Role};
-use darner_service::config::{ProcessCommand, Sources, load};
-use darner_service::directory::holdings::HoldingsSnapshot;
-use darner_service::directory::{ClusterView, Directory};
-use darner_service::identity::{IdentityMetrics, ProcessIdentity};
+use darner_proto_reports::figures::Figures;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::holdings::HoldingsSnapshot;
+use darner_service_directory::{ClusterView, Directory};
+use darner_service_identity::{IdentityMetrics, ProcessIdentity};
+use darner_service_settings::config::{ProcessCommand, Sources, load};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -171,12 +171,12 @@ fn name(role: Role, number: usize) -> String {
 
 fn upstream(
     registry: darner_proto::pattern::RegistryPattern,
-) -> darner_proto::figures::UpstreamFigures {
-    darner_proto::figures::UpstreamFigures {
+) -> darner_proto_reports::figures::UpstreamFigures {
+    darner_proto_reports::figures::UpstreamFigures {
         requests: 1000,
         bytes: 1 << 30,
         limit: Some(100),
         remaining: Some(42),
-        ..darner_proto::figures::UpstreamFigures::new(registry)
+        ..darner_proto_reports::figures::UpstreamFigures::new(registry)
     }
 }

@@ -8,16 +8,16 @@ use darner_e2e::commands::operator::{run_darner, run_json, set_up};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{
+use darner_proto::oci::ImageName;
+use darner_proto_reports::holdings::{
     HeldBlobMask, HeldImage, HeldImageBlob, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES,
     TagName,
 };
-use darner_proto::oci::ImageName;
-use darner_proto::outage::report::{
+use darner_proto_reports::outage::report::{
     ImageStanding, MAX_REPORT_BYTES, OutageReport, PlatformStanding, RepositoryStanding,
     StandingKind, TagStanding,
 };
-use darner_service::directory::holdings::HoldingsSnapshot;
+use darner_service_directory::holdings::HoldingsSnapshot;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 

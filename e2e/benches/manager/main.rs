@@ -18,7 +18,7 @@ use anyhow::{Context as _, Result};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::scene::{self, Scene};
 use darner_proto::id::Role;
-use darner_service::identity::token::JoinToken;
+use darner_service_settings::join_token::JoinToken;
 use tokio::time::Instant;
 
 use fleet::Fleet;

@@ -7,10 +7,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use darner_proto::id::Role;
 use darner_proto::wire;
-use darner_service::identity::issued::pem_of;
-use darner_service::identity::token::JoinToken;
-use darner_service::identity::{ClusterKey, request};
 use darner_service::secret::Secret;
+use darner_service_identity::issued::pem_of;
+use darner_service_identity::{ClusterKey, request};
+use darner_service_settings::join_token::JoinToken;
 use serde_json::json;
 
 pub(super) const CLUSTER_KEY: &str =

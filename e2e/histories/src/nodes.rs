@@ -15,16 +15,16 @@ use darner_manager::images::outage::ForecastNode;
 use darner_manager::membership::MemberKey;
 use darner_mirror::server::{MirrorProcess, MirrorServer, RuntimeSettings};
 use darner_proto::id::Role;
-use darner_proto::outage::report::OutageReport;
-use darner_proto::outage::runtimes::{RuntimeCover, RuntimeCovers};
+use darner_proto_reports::outage::report::OutageReport;
+use darner_proto_reports::outage::runtimes::{RuntimeCover, RuntimeCovers};
 use darner_scheduler::server::BoundScheduler;
 use darner_service::clock::now_seconds;
-use darner_service::config::{self, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::{CertificateSource, IdentityMetrics, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_identity::{CertificateSource, IdentityMetrics, ProcessIdentity};
+use darner_service_settings::Settings;
+use darner_service_settings::config::{self, ProcessCommand, Sources};
 use tempfile::TempDir;
 
 use crate::event::{

@@ -3,17 +3,16 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use darner_service::gossip::members::KEEPERS;
+use darner_service_gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
 
 use crate::clients::http::TestClient;
 use crate::cluster::{TestCluster, mirror_settings, seeds};
 use crate::darner::{Darner, TestSettings};
 use crate::data::image::TestImage;
-use crate::machine;
 use crate::registry::upstream::{NAME, TestUpstream};
 use crate::scene::Scene;
-use crate::wait;
+use crate::{machine, wait};
 
 /// The cluster key: 64 hexadecimal digits.
 const KEY: &str = "6e6f7420612073656372657420627574206f6620612074657374206f6e6c7921";

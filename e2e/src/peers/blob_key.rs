@@ -4,7 +4,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use darner_proto::digest::Digest;
-use darner_service::identity::TlsSessionId;
+use darner_service_identity::TlsSessionId;
 
 use crate::registry::upstream::NAME;
 

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use darner_proto::id::{HostId, Role};
 use darner_proto::wire;
 use darner_proto::wire::manager_client::ManagerClient;
-use darner_service::config::{Flag, ProcessCommand, Sources, load};
-use darner_service::identity::{
+use darner_service::shutdown::ProcessShutdown;
+use darner_service_identity::{
     AcceptedCallers, Connector, IdentityMetrics, PeerRole, ProcessIdentity, Protocol, TlsSessionId,
 };
-use darner_service::shutdown::ProcessShutdown;
+use darner_service_settings::config::{Flag, ProcessCommand, Sources, load};
 use http::request::Parts;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};

@@ -50,7 +50,7 @@ struct TokenServerState {
 impl TokenServer {
     /// Starts a token server, with its certificate in a file in `directory`.
     pub async fn start(directory: &Path, policy: TokenPolicy) -> Result<Self> {
-        let key = darner_service::identity::new_key()?;
+        let key = darner_service_identity::new_key()?;
         let certificate = rcgen::CertificateParams::default().self_signed(&key)?;
         let file = directory.join("tokens.pem");
         std::fs::write(&file, certificate.pem())?;

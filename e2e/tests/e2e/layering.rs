@@ -8,51 +8,52 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::machine;
 
-/// The front ends for clients that have no service of their own, and the crates that they must reach through `mirror/content`.
-const FRONT_ENDS: [&str; 3] = ["mirror/frontend", "mirror/registry", "mirror/extras/models"];
-const BEHIND_THE_SERVICE: [&str; 3] = ["mirror/resolve", "mirror/download", "mirror/store"];
+/// The front ends for clients that have no service of their own, and the crates that they must reach through `mirror/decide/content`.
+const FRONT_ENDS: [&str; 3] = [
+    "mirror/accept/middleware",
+    "mirror/accept/registry-api",
+    "mirror/extras/models",
+];
+const BEHIND_THE_SERVICE: [&str; 3] = [
+    "mirror/decide/name-lookup",
+    "mirror/fetch/download",
+    "mirror/store",
+];
 
 /// Outside libraries, and the modules that alone may use them within their crates.
-const OWNERS: [(&str, &[&str]); 8] = [
-    ("maud", &["manager/src/console"]),
+const OWNERS: [(&str, &[&str]); 5] = [
     (
         "axum",
         &[
             "manager/src/api",
-            "manager/src/console",
             "manager/src/operations",
+            "manager/src/testing",
             "manager/src/web",
-            "service/src/admin",
+            "service/identity/src/admin",
             // The routes of gRPC are those of axum.
-            "service/src/listener",
+            "service/identity/src/listener",
         ],
     ),
     (
         "tonic",
         &[
-            "service/src/directory",
-            "service/src/identity",
-            "service/src/listener",
-            "mirror/swarm/src/link",
+            "mirror/fetch/peer-client/src/link",
             "scheduler/src/driver",
             "scheduler/src/server",
             "manager/src/authority/rpc",
             "manager/src/rpc",
-            "manager/src/server",
             "manager/src/swarms",
             "runtimes/fast-unpack/src/containerd",
         ],
     ),
-    ("foca", &["service/src/gossip"]),
     (
         "reqwest",
         &[
             "manager/src/oidc",
-            "manager/src/kubernetes/mirrors",
+            "manager/controller/src/mirrors",
             "service/otlp/src/client",
         ],
     ),
-    ("kube", &["service/kubernetes", "manager/src/kubernetes"]),
     (
         "sqlx",
         &[
@@ -128,7 +129,7 @@ fn front_ends_reach_content_only_through_the_service() -> Result<()> {
     }
     // A descriptor is the permission to read, so only the two services make one.
     for (path, text) in sources(&product_crates()?)? {
-        let is_service = path.starts_with("mirror/content")
+        let is_service = path.starts_with("mirror/decide/content")
             || module_of(&path).starts_with("mirror/extras/files/src/service");
         let makes_one = text.contains("Descriptor::public(") || text.contains(".into_private()");
         ensure!(

@@ -147,17 +147,17 @@ pub struct NodeLimits {
     /// Uploads to other nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::rate")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::rate")]
     pub upload: Option<u64>,
     /// All downloads of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::rate")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::rate")]
     pub download: Option<u64>,
     /// Downloads from registries.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::rate")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::rate")]
     pub upstream: Option<u64>,
 }
 

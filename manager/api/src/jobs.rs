@@ -13,7 +13,7 @@ use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
-use darner_proto::preheat::{BlobInTransfer, OrderProgress, OrderTarget};
+use darner_proto_reports::preheat::{BlobInTransfer, OrderProgress, OrderTarget};
 use serde::{Deserialize, Serialize};
 
 use crate::plan::PullPodSettings;
@@ -263,7 +263,7 @@ impl JobLimits {
         if self.bytes_per_second.is_some_and(|rate| rate < MIN_RATE) {
             let why = format!(
                 "is less than {}",
-                darner_service::values::show_rate(MIN_RATE)
+                darner_service_settings::values::show_rate(MIN_RATE)
             );
             return Err(Invalid::new("bytes_per_second", why));
         }

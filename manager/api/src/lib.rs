@@ -13,6 +13,7 @@ pub mod imports;
 pub mod jobs;
 pub mod members;
 pub mod name;
+pub mod name_list;
 pub mod outage;
 pub mod overview;
 pub mod page;

@@ -97,7 +97,7 @@ pub struct NewJoinToken {
     pub uses: u32,
     /// Its lifetime.
     #[cfg_attr(feature = "schema", schema(minimum = 60, maximum = 31622400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::seconds")]
     pub expires_in_seconds: u64,
 }
 

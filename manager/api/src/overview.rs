@@ -1,6 +1,6 @@
 //! The health and the figures of the whole cluster.
 
-use darner_proto::figures::BytesBySource;
+use darner_proto_reports::figures::BytesBySource;
 use serde::{Deserialize, Serialize};
 
 use crate::members::counted_nodes;

@@ -1,6 +1,6 @@
 //! Pins: images and models that nodes should always have.
 
-use darner_service::settings::PinSettings;
+use darner_service_settings::PinSettings;
 use serde::{Deserialize, Serialize};
 
 use crate::jobs::JobItem;
@@ -19,7 +19,7 @@ pub struct NewPin {
     /// How often a node checks whether a tag has moved; by default 300.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::seconds")]
     pub check_every_seconds: Option<u64>,
 }
 
@@ -33,7 +33,7 @@ pub struct PinPlan {
     /// How often a node checks whether a tag has moved; by default 300.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::seconds")]
     pub check_every_seconds: Option<u64>,
 }
 

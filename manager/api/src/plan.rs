@@ -37,7 +37,7 @@ pub struct JobPlan {
     /// Bytes per second that each node downloads for it; by default unlimited.
     #[cfg_attr(feature = "schema", schema(minimum = 1000000))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "darner_service::values::json::rate")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::rate")]
     pub bytes_per_second: Option<u64>,
     /// After the download, each node's container runtime pulls the images, so that containers start at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

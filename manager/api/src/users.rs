@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::Name;
 
+/// Maximum lifetime of a personal access token.
+pub const MAX_TOKEN_LIFE: std::time::Duration = std::time::Duration::from_secs(366 * 24 * 3600);
+/// Prefix of tokens, so that scanners for leaked secrets recognise them.
+pub const TOKEN_PREFIX: &str = "darner_pat_";
 /// The socket in the manager's data directory, at which its own user and root need no login.
 pub const LOCAL_SOCKET: &str = "manager.sock";
 
@@ -140,7 +144,7 @@ pub struct NewToken {
     pub role: UserRole,
     /// Its lifetime.
     #[cfg_attr(feature = "schema", schema(minimum = 60, maximum = 31622400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(deserialize_with = "darner_service_settings::values::json::seconds")]
     pub expires_in_seconds: u64,
 }
 

@@ -21,7 +21,7 @@ use crate::users::credentials::{self, ApiCaller, ApiCredential, NewSession};
 
 /// With the prefix `__Host-`, browsers accept the cookie only over TLS (or from this host itself)
 /// and only from this host.
-pub(crate) const COOKIE: &str = "__Host-darner";
+pub const COOKIE: &str = "__Host-darner";
 const CSRF: &str = "x-csrf-token";
 
 /// What a route requires of its caller.
@@ -77,14 +77,14 @@ pub(crate) async fn authorize(
 
 /// The credential and the role with which a request was admitted.
 #[derive(Clone)]
-pub(crate) struct Entitlement {
+pub struct Entitlement {
     api: Api,
     headers: HeaderMap,
     role: UserRole,
 }
 
 impl Entitlement {
-    pub(crate) fn new(api: &Api, headers: &HeaderMap, caller: &ApiCaller) -> Self {
+    pub fn new(api: &Api, headers: &HeaderMap, caller: &ApiCaller) -> Self {
         Self {
             api: api.clone(),
             headers: headers.clone(),
@@ -93,7 +93,7 @@ impl Entitlement {
     }
 
     /// An account may be lowered or removed while its event stream is open. The stream then ends before its next event.
-    pub(crate) fn guard(entitlement: Option<Self>, response: Response) -> Response {
+    pub fn guard(entitlement: Option<Self>, response: Response) -> Response {
         let kind = response.headers().get(header::CONTENT_TYPE);
         let Some(entitlement) =
             entitlement.filter(|_| kind.is_some_and(|it| it == "text/event-stream"))
@@ -115,7 +115,7 @@ impl Entitlement {
     }
 }
 
-pub(crate) fn timeout_problem() -> Problem {
+pub fn timeout_problem() -> Problem {
     tracing::warn!("a request has timed out, probably because the database does not answer");
     Problem::unavailable("the manager's database does not answer; pulls go on")
 }
@@ -135,7 +135,7 @@ async fn caller(
 }
 
 /// Authenticates a request by its token or session.
-pub(crate) async fn identify(api: &Api, headers: &HeaderMap) -> Result<ApiCaller, Problem> {
+pub async fn identify(api: &Api, headers: &HeaderMap) -> Result<ApiCaller, Problem> {
     let found = if let Some(token) = bearer(headers)? {
         credentials::by_token(&api.database, token).await?
     } else if let Some(secret) = cookie(headers, COOKIE) {
@@ -163,13 +163,13 @@ fn check_csrf(headers: &HeaderMap, caller: &ApiCaller) -> Result<(), Problem> {
 
 /// Whether a request may come from a page of this site. Browsers send `Sec-Fetch-Site`; programs do
 /// not.
-pub(crate) fn is_same_site(headers: &HeaderMap) -> bool {
+pub fn is_same_site(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site").map(|site| site.as_bytes());
     matches!(site, None | Some(b"same-origin" | b"none"))
 }
 
 /// Compares CSRF tokens in constant time.
-pub(crate) fn is_same_token(given: Option<&[u8]>, csrf: &str) -> bool {
+pub fn is_same_token(given: Option<&[u8]>, csrf: &str) -> bool {
     given.is_some_and(|given| {
         aws_lc_rs::constant_time::verify_slices_are_equal(given, csrf.as_bytes()).is_ok()
     })
@@ -188,7 +188,7 @@ fn bearer(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     token.map(Some).ok_or_else(Problem::unauthorized)
 }
 
-pub(crate) fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
+pub fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let cookies = headers.get_all(header::COOKIE).iter();
     let pairs = cookies
         .filter_map(|value| value.to_str().ok())
@@ -200,14 +200,14 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str
 }
 
 /// Sets the cookie of a session; `None` expires it.
-pub(crate) fn with_session(response: Response, session: Option<&NewSession>) -> Response {
+pub fn with_session(response: Response, session: Option<&NewSession>) -> Response {
     let (secret, life) = session.map_or(("", 0), |it| (it.secret.reveal(), SESSION.as_secs()));
     let cookie =
         format!("{COOKIE}={secret}; Path=/; Secure; HttpOnly; SameSite=Strict; Max-Age={life}");
     with_cookie(response, &cookie)
 }
 
-pub(crate) fn with_cookie(mut response: Response, cookie: &str) -> Response {
+pub fn with_cookie(mut response: Response, cookie: &str) -> Response {
     if let Ok(mut cookie) = HeaderValue::try_from(cookie) {
         cookie.set_sensitive(true);
         response.headers_mut().append(header::SET_COOKIE, cookie);

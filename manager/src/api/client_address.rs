@@ -7,13 +7,13 @@ use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::request::Parts;
 use axum::serve::IncomingStream;
-use darner_service::listener::client_network;
+use darner_service_identity::listener::client_network;
 
 use super::listener::ApiListener;
 
 /// The client's network, as far as one machine controls it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct ApiClientAddress(pub(crate) IpAddr);
+pub struct ApiClientAddress(pub IpAddr);
 
 impl Connected<IncomingStream<'_, ApiListener>> for ApiClientAddress {
     fn connect_info(stream: IncomingStream<'_, ApiListener>) -> Self {

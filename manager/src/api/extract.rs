@@ -17,7 +17,7 @@ use crate::operations::roles::Authorized;
 pub(crate) struct Json<T>(pub(crate) T);
 
 #[derive(Debug)]
-pub(crate) struct Query<T>(pub(crate) T);
+pub struct Query<T>(pub T);
 
 impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
     type Rejection = Problem;
@@ -90,7 +90,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-pub(crate) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
+pub fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
     refuse_nul(uri.query().unwrap_or_default())?;
     match axum::extract::Query::try_from_uri(uri) {
         Ok(axum::extract::Query(query)) => Ok(query),
@@ -115,7 +115,7 @@ impl<S: Sync, const ROLE: usize> FromRequestParts<S> for Authorized<ROLE> {
 }
 
 #[derive(Debug)]
-pub(crate) struct SessionCookie(pub(crate) Option<String>);
+pub struct SessionCookie(pub Option<String>);
 
 impl<S: Sync> FromRequestParts<S> for SessionCookie {
     type Rejection = Problem;

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use darner_service::listener::{Listener, ListenerConnection};
+use darner_service_identity::listener::{Listener, ListenerConnection};
 use tokio::net::UnixStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
@@ -14,7 +14,7 @@ use super::tls::TlsListener;
 /// Stands for both ends of the local socket.
 const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-pub(crate) enum ApiListener {
+pub enum ApiListener {
     Plain(Listener),
     Tls(TlsListener),
     Local(LocalSocket),

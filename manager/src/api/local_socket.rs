@@ -17,14 +17,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Dropping it removes its file.
 #[derive(Debug)]
-pub(crate) struct LocalSocket {
+pub struct LocalSocket {
     listener: UnixListener,
     path: PathBuf,
 }
 
 impl LocalSocket {
     /// `None` if there can be no socket in the directory. Logins work without it.
-    pub(crate) async fn bind(data_dir: &Path) -> Option<Self> {
+    pub async fn bind(data_dir: &Path) -> Option<Self> {
         let path = data_dir.join(LOCAL_SOCKET);
         // A killed process leaves its socket behind.
         if UnixStream::connect(&path).await.is_err() {

@@ -1,16 +1,16 @@
 //! TLS of the API: a certificate and a key from files, which are read again when they change. The
-//! certificates that members use are separate ([`darner_service::identity`]).
+//! certificates that members use are separate ([`darner_service_identity`]).
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_service::listener::{Listener, ListenerConnection};
 use darner_service::pem::{self, PemError};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service::text_file::TextFileError;
+use darner_service_identity::listener::{Listener, ListenerConnection};
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -29,11 +29,11 @@ const ACCEPTED: usize = 16;
 
 /// The paths of the certificate and its key.
 #[derive(Debug, Clone)]
-pub(crate) struct TlsFiles {
+pub struct TlsFiles {
     /// The chain, PEM.
-    pub(crate) certificate: PathBuf,
+    pub certificate: PathBuf,
     /// The key, PEM.
-    pub(crate) key: PathBuf,
+    pub key: PathBuf,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -67,14 +67,14 @@ impl ResolvesServerCert for CurrentCertificate {
 }
 
 #[derive(Debug)]
-pub(crate) struct TlsListener {
+pub struct TlsListener {
     address: SocketAddr,
     taken: mpsc::Receiver<(TlsStream<ListenerConnection>, SocketAddr)>,
 }
 
 /// The TLS settings, which follow the files.
 #[derive(Debug, Clone)]
-pub(crate) struct Tls {
+pub struct Tls {
     files: TlsFiles,
     held: PemTexts,
     current: Arc<CurrentCertificate>,
@@ -89,7 +89,7 @@ impl Tls {
     ///
     /// # Errors
     /// Why the files cannot be used.
-    pub(crate) fn open(files: TlsFiles) -> Result<Self, TlsError> {
+    pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
         let held = read(&files)?;
         let current = Arc::new(CurrentCertificate(RwLock::new(parse(&files, &held)?)));
         let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
@@ -108,7 +108,7 @@ impl Tls {
     }
 
     /// Accepts connections from `listener` and reloads the files, until the process drains.
-    pub(crate) fn listen(self, listener: Listener, shutdown: &ProcessShutdown) -> TlsListener {
+    pub fn listen(self, listener: Listener, shutdown: &ProcessShutdown) -> TlsListener {
         let (accepted, taken) = mpsc::channel(ACCEPTED);
         let address = listener.address();
         let acceptor = TlsAcceptor::from(self.config.clone());

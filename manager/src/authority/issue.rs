@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use darner_proto::id::HostId;
-use darner_service::identity::peer::{PeerRole, uri};
+use darner_service_identity::peer::{PeerRole, uri};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
@@ -52,7 +52,7 @@ pub struct CertificateOrder<'a> {
 /// # Errors
 /// The library cannot make the key or certificate.
 pub fn authority(number: usize, now: u64) -> Result<AuthorityRecord, CertificateError> {
-    let key = darner_service::identity::new_key()?;
+    let key = darner_service_identity::new_key()?;
     let name = format!(
         "Darner authority {number} {}",
         crate::random::hexadecimal::<4>()

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use darner_service::config::Machine;
-use darner_service::own_address;
-use darner_service::settings::ManagerSettings;
+use darner_service_directory::own_address;
+use darner_service_settings::ManagerSettings;
+use darner_service_settings::config::Machine;
 
 /// Where other hosts reach the manager.
 #[derive(Debug, Clone)]

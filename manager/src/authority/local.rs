@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use darner_proto::id::HostId;
-use darner_service::identity::issued::{IssueError, IssueFuture, Issuer};
-use darner_service::identity::peer::PeerRole;
+use darner_service_identity::issued::{IssueError, IssueFuture, Issuer};
+use darner_service_identity::peer::PeerRole;
 
 use super::{Authority, issue};
 

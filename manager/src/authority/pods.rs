@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use darner_proto::id::{HostId, Role};
-use darner_service::identity::issued::pem_of;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_identity::issued::pem_of;
 use darner_service_kubernetes::{AuthorityConfigMap, KubernetesError, PodTokens};
+use darner_service_settings::Settings;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 

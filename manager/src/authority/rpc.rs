@@ -2,14 +2,13 @@
 //! clients without a certificate; `renew` issues only for the id and role of the caller's
 //! certificate.
 
-use darner_proto::PROTOCOL;
 use darner_proto::id::{HostId, Role};
-use darner_proto::wire;
 use darner_proto::wire::authority_server::Authority as Service;
-use darner_service::identity::issued::IssuedChain;
-use darner_service::identity::token::{JoinToken, proof};
-use darner_service::identity::{PeerCaller, PeerRole};
+use darner_proto::{PROTOCOL, wire};
 use darner_service::telemetry::with_causes;
+use darner_service_identity::issued::IssuedChain;
+use darner_service_identity::{PeerCaller, PeerRole};
+use darner_service_settings::join_token::{JoinToken, proof};
 use tonic::{Request, Response, Status};
 
 use super::state::AuthorityRefusal;
@@ -23,9 +22,9 @@ const NONCE: usize = 32;
 #[derive(Debug)]
 pub(crate) struct AuthorityService {
     /// The certificate authority; `None` in plain-text clusters.
-    pub(crate) authority: Option<Authority>,
+    pub authority: Option<Authority>,
     /// The current members: no other process may join under the id of one.
-    pub(crate) members: Members,
+    pub members: Members,
 }
 
 impl AuthorityService {

@@ -31,13 +31,13 @@ pub enum SealError {
 
 impl Seal {
     /// Parses the key from hexadecimal digits.
-    pub(crate) fn new(digits: &Secret) -> Result<Self, SealError> {
+    pub fn new(digits: &Secret) -> Result<Self, SealError> {
         let bytes = hex::decode(digits.reveal()).map_err(|_| SealError::Key)?;
         let key = UnboundKey::new(&AES_256_GCM, &bytes).map_err(|_| SealError::Key)?;
         Ok(Self(LessSafeKey::new(key)))
     }
 
-    pub(crate) fn seal(&self, name: &str, plain: &[u8]) -> Result<Vec<u8>, SealError> {
+    pub fn seal(&self, name: &str, plain: &[u8]) -> Result<Vec<u8>, SealError> {
         let nonce = crate::random::bytes::<NONCE_LEN>();
         let mut sealed = plain.to_vec();
         let (unique, bound) = (
@@ -50,7 +50,7 @@ impl Seal {
         Ok([nonce.as_slice(), &sealed].concat())
     }
 
-    pub(crate) fn open(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
+    pub fn open(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         let split = sealed.split_first_chunk::<NONCE_LEN>();
         let (nonce, sealed) = split.ok_or(SealError::WrongKey)?;
         let (unique, bound) = (

@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use darner_proto::id::Role;
-use darner_service::identity::token::JoinToken;
 use darner_service::secret::Secret;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, KubernetesError, KubernetesSecret};
+use darner_service_settings::Settings;
+use darner_service_settings::join_token::JoinToken;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -187,8 +187,8 @@ fn tokens_in(
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::settings;
     use super::*;
+    use crate::testing::authority::settings;
 
     #[tokio::test(start_paused = true)]
     async fn a_changed_file_is_reloaded_while_the_manager_runs() {

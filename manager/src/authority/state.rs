@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use darner_proto::id::{HostId, Role};
 use darner_proto::trust::{MAX_AUTHORITIES, MAX_REVOCATIONS, Trust};
-use darner_service::identity::token::{JoinToken, TokenHash};
+use darner_service_settings::join_token::{JoinToken, TokenHash};
 use serde::{Deserialize, Serialize};
 
 use super::issue::SKEW;

@@ -1,71 +1,14 @@
 //! The certificate authority over both kinds of database: join tokens and certificates.
 
-use darner_service::config::{self, Flag, Sources};
-use darner_service::identity::{Peer, request};
+use darner_service_identity::{Peer, request};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::*;
 use crate::database::testing::TestDatabase;
+use crate::testing::authority::*;
 
 mod pods;
-
-fn in_an_hour() -> u64 {
-    now_seconds() + 3600
-}
-
-pub(crate) fn settings(more: &[&str]) -> Settings {
-    let flags = ["data_dir=/nowhere", "node.id=manager"];
-    let flags = flags.iter().chain(more);
-    let sources = Sources {
-        flags: flags.map(|flag| Flag::set(flag)).collect(),
-        ..Sources::default()
-    };
-    config::load(config::ProcessCommand::Manager, &sources).unwrap()
-}
-
-async fn opened(test_db: &TestDatabase) -> Authority {
-    open_authority(test_db.open().await).await
-}
-
-/// Opens the authority over a database.
-pub(crate) async fn open_authority(database: ManagerDatabase) -> Authority {
-    Authority::open(database, &settings(&[])).await.unwrap()
-}
-
-/// Admits a mirror that never registers afterwards.
-pub(crate) async fn admit(authority: &Authority, name: &str) {
-    let token = authority.create_token_until(Role::Mirror, None, in_an_hour(), "test");
-    join(authority, &token.await.unwrap(), name).await.unwrap();
-}
-
-fn id(name: &str) -> HostId {
-    name.parse().unwrap()
-}
-
-/// Joins with a new key.
-async fn join(
-    authority: &Authority,
-    token: &JoinToken,
-    name: &str,
-) -> Result<IssuedChain, AuthorityRefusal> {
-    let (_, request) = request().unwrap();
-    join_with(authority, token, name, &request).await
-}
-
-async fn join_with(
-    authority: &Authority,
-    token: &JoinToken,
-    name: &str,
-    request: &[u8],
-) -> Result<IssuedChain, AuthorityRefusal> {
-    let id = id(name);
-    match authority.join(token, &id, token.role(), request).await {
-        Ok(issued) => Ok(issued),
-        Err(ClusterAuthorityError::Refused(refusal)) => Err(refusal),
-        Err(other) => panic!("{other:?}"),
-    }
-}
 
 #[tokio::test]
 async fn a_token_is_limited_to_its_role_and_uses() {

@@ -3,7 +3,7 @@
 
 use darner_api::clusters::NodeRules;
 use darner_proto::pattern::RegistryPattern;
-use darner_service::config::known_url;
+use darner_service_settings::config::known_url;
 
 use crate::sort;
 

@@ -6,8 +6,8 @@ use darner_proto::invalid::Invalid;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::Rules;
 use darner_proto::wire;
-use darner_service::config::known_url;
 use darner_service::pem;
+use darner_service_settings::config::known_url;
 
 use super::passwords::RegistryPasswords;
 

@@ -8,7 +8,7 @@ use super::{DatabaseError, ManagerDatabase};
 use crate::database::audit::{self, AuditEntry};
 
 /// The document and its revision.
-pub(crate) async fn read(database: &ManagerDatabase) -> Result<(i64, String), DatabaseError> {
+pub async fn read(database: &ManagerDatabase) -> Result<(i64, String), DatabaseError> {
     let sql = statement!("SELECT revision, document FROM authority WHERE id = 1");
     let found = database.row(sql, |row| {
         Ok((row.try_get("revision")?, row.try_get("document")?))
@@ -20,7 +20,7 @@ pub(crate) async fn read(database: &ManagerDatabase) -> Result<(i64, String), Da
 
 /// Replaces the document and adds its line to the audit log, if its revision is still `revision`
 /// (compare and swap); returns whether it was.
-pub(crate) async fn replace(
+pub async fn replace(
     database: &ManagerDatabase,
     revision: i64,
     document: String,

@@ -17,7 +17,7 @@ use super::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::membership::{MemberKey, MemberRecord, MembershipSnapshot, RemoteMembers};
 use crate::time::now;
 
-pub(crate) mod departures;
+pub mod departures;
 mod rows;
 
 use rows::{ClockOffset, hosts, parse_member, put, put_version, remove, version};

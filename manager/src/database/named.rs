@@ -12,7 +12,7 @@ use crate::database::audit;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NamedTable {
     /// The table's name in SQL; also the kind of object in the audit log.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     pub(crate) max_rows: i64,
 }
 
@@ -41,7 +41,7 @@ pub struct NamedChange<'a> {
 /// What a change adds to the audit log.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct AuditDetails<'a> {
-    pub(crate) detail: &'a str,
+    pub detail: &'a str,
     /// Further lines before its own, each with an action and a detail.
     pub(crate) notes: &'a [(&'static str, String)],
 }

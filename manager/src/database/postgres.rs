@@ -7,8 +7,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use darner_service::postgres_url;
 use darner_service::secret::Secret;
+use darner_service_settings::postgres_url;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};

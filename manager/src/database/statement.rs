@@ -68,7 +68,7 @@ fn fetch_all(
 }
 
 impl ManagerDatabase {
-    pub(crate) async fn rows<T>(
+    pub async fn rows<T>(
         &self,
         statement: Statement,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
@@ -79,7 +79,7 @@ impl ManagerDatabase {
     }
 
     /// For a statement that yields at most one row.
-    pub(crate) async fn row<T>(
+    pub async fn row<T>(
         &self,
         statement: Statement,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
@@ -90,10 +90,7 @@ impl ManagerDatabase {
 
 impl WriteTransaction {
     /// Returns the number of rows that it has changed.
-    pub(crate) fn run(
-        &mut self,
-        statement: Statement,
-    ) -> BoxFuture<'_, Result<u64, DatabaseError>> {
+    pub fn run(&mut self, statement: Statement) -> BoxFuture<'_, Result<u64, DatabaseError>> {
         Box::pin(async move {
             let result = statement.execute(&mut *self.transaction).await;
             Ok(result
@@ -103,7 +100,7 @@ impl WriteTransaction {
     }
 
     /// For a statement that yields at most one row.
-    pub(crate) async fn row<T>(
+    pub async fn row<T>(
         &mut self,
         statement: Statement,
         parse: impl Fn(&AnyRow) -> Result<T, sqlx::Error>,
@@ -114,7 +111,7 @@ impl WriteTransaction {
     }
 
     /// For a statement that yields one number.
-    pub(crate) async fn number(&mut self, statement: Statement) -> Result<i64, DatabaseError> {
+    pub async fn number(&mut self, statement: Statement) -> Result<i64, DatabaseError> {
         Ok(self.row(statement, number).await?.unwrap_or(0))
     }
 }

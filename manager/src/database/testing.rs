@@ -1,6 +1,7 @@
 //! Databases for tests: a SQLite file, and a database in a PostgreSQL server of this test process.
 //!
 //! Without PostgreSQL the tests use only SQLite, and are reported as skipped.
+#![allow(clippy::unwrap_used, reason = "only tests use this")]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,14 +18,14 @@ use tokio::sync::watch;
 
 use super::{DatabaseLocation, ManagerDatabase};
 
-pub(crate) struct TestDatabase {
-    pub(crate) location: DatabaseLocation,
+pub struct TestDatabase {
+    pub location: DatabaseLocation,
     /// The directory of a SQLite file.
     _directory: Option<tempfile::TempDir>,
 }
 
 impl TestDatabase {
-    pub(crate) fn file() -> Self {
+    pub fn file() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/manager.db");
         Self {
@@ -34,7 +35,7 @@ impl TestDatabase {
     }
 
     /// `None` if PostgreSQL is not installed.
-    pub(crate) fn postgres() -> Option<Self> {
+    pub fn postgres() -> Option<Self> {
         let server = TestPostgresServer::of_process()?;
         Some(Self::of_url(server.url(&server.new_database())))
     }
@@ -46,11 +47,11 @@ impl TestDatabase {
         }
     }
 
-    pub(crate) fn each() -> Vec<Self> {
+    pub fn each() -> Vec<Self> {
         [Self::file()].into_iter().chain(Self::postgres()).collect()
     }
 
-    pub(crate) async fn open(&self) -> ManagerDatabase {
+    pub async fn open(&self) -> ManagerDatabase {
         ManagerDatabase::open(self.location.clone(), Counter::default())
             .await
             .unwrap()
@@ -58,15 +59,15 @@ impl TestDatabase {
 }
 
 /// A PostgreSQL database behind a proxy that can stop answering, as when a host dies.
-pub(crate) struct ProxiedDatabase {
-    pub(crate) direct: TestDatabase,
-    pub(crate) proxied: TestDatabase,
+pub struct ProxiedDatabase {
+    pub direct: TestDatabase,
+    pub proxied: TestDatabase,
     lost: watch::Sender<()>,
 }
 
 impl ProxiedDatabase {
     /// `None` if PostgreSQL is not installed.
-    pub(crate) async fn new() -> Option<Self> {
+    pub async fn new() -> Option<Self> {
         let server = TestPostgresServer::of_process()?;
         let name = server.new_database();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -105,13 +106,13 @@ impl ProxiedDatabase {
     }
 
     /// From now on the proxy's connections stay open and transmit nothing.
-    pub(crate) fn black_hole(&self) {
+    pub fn black_hole(&self) {
         self.lost.send_replace(());
     }
 }
 
 /// Waits until a statement in this database is blocked by a lock.
-pub(crate) async fn wait_for_blocked_statement(connection: &mut AnyConnection) {
+pub async fn wait_for_blocked_statement(connection: &mut AnyConnection) {
     let sql = "SELECT count(*) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event_type = 'Lock'";
     loop {

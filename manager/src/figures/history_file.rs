@@ -29,7 +29,7 @@ struct StoredHistoryFormat {
 }
 
 #[derive(Debug)]
-pub(crate) struct HistoryFile {
+pub struct HistoryFile {
     path: PathBuf,
     counters: NodeCounterTracker,
     /// The last totals in the file.
@@ -38,11 +38,7 @@ pub(crate) struct HistoryFile {
 
 impl HistoryFile {
     /// Gives `counters` the history until `now`. `None` if a later version wrote the file.
-    pub(crate) fn restore(
-        data_dir: &Path,
-        counters: &NodeCounterTracker,
-        now: i64,
-    ) -> Option<Self> {
+    pub fn restore(data_dir: &Path, counters: &NodeCounterTracker, now: i64) -> Option<Self> {
         let path = data_dir.join(FILE);
         let bytes = std::fs::read(&path).unwrap_or_default();
         if serde_json::from_slice::<StoredHistoryFormat>(&bytes).is_ok_and(|it| it.format > FORMAT)
@@ -67,7 +63,7 @@ impl HistoryFile {
     }
 
     /// Writes new traffic until the process drains, and once more then.
-    pub(crate) async fn run(mut self, shutdown: ProcessShutdown) {
+    pub async fn run(mut self, shutdown: ProcessShutdown) {
         while tokio::time::timeout(WRITE_INTERVAL, shutdown.draining())
             .await
             .is_err()

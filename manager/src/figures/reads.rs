@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 
-use darner_proto::figures::UpstreamFigures;
-use darner_proto::figures::failed_reads::{FailedReads, MIN_FAILED_READS};
 use darner_proto::id::HostId;
+use darner_proto_reports::figures::UpstreamFigures;
+use darner_proto_reports::figures::failed_reads::{FailedReads, MIN_FAILED_READS};
 
 use super::{grow, more};
 

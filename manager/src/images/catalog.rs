@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{
+use darner_proto::name::{Repository, Tag};
+use darner_proto_reports::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, HoldingsReply, HoldingsReport, ImageFacts, ImageKey,
     MAX_FACTS, MAX_HELD, MAX_IMAGES, RuntimeImages,
 };
-use darner_proto::name::{Repository, Tag};
 
 use super::id_set::IdSet;
 use super::outage::KeptReport;

@@ -8,8 +8,8 @@
 //! where the mirror cannot see that, while the store still has a part of the image.
 
 use darner_api::images::RolloutState;
-use darner_proto::holdings::RuntimeCopy;
-use darner_proto::pulls::{PullOutcome, PullRecord};
+use darner_proto_reports::holdings::RuntimeCopy;
+use darner_proto_reports::pulls::{PullOutcome, PullRecord};
 
 const CONTAINERD: &str = "containerd";
 /// Products in `User-Agent`; Podman sends `containers` or `libpod`. Other clients, such as Skopeo and scanners, read only parts of an image.

@@ -1,6 +1,6 @@
 //! Predicts which images would still pull on a new node, without credentials, if their registries responded with 503 now. Pure.
 //!
-//! Each node [reports](darner_proto::outage::report) what it would give out, by the rules that decide its pulls. [`cluster`] groups
+//! Each node [reports](darner_proto_reports::outage::report) what it would give out, by the rules that decide its pulls. [`cluster`] groups
 //! the reports, [`repository`] combines them as a new node would, and [`obstacle`] explains a failure. Any node can withhold a
 //! tag, so the verdict is "unknown" while one is up and has not reported.
 //!
@@ -27,7 +27,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
-use darner_proto::outage::scope::is_listed;
+use darner_proto_reports::outage::scope::is_listed;
 
 use super::Visibility;
 use crate::membership::MemberKey;

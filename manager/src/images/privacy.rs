@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use darner_proto::holdings::HoldingsReport;
 use darner_proto::name::Repository;
-use darner_proto::outage::report::StandingKind;
-use darner_proto::pulls::{PullOutcome, PullRecord, display_name};
+use darner_proto_reports::holdings::HoldingsReport;
+use darner_proto_reports::outage::report::StandingKind;
+use darner_proto_reports::pulls::{PullOutcome, PullRecord, display_name};
 
 use crate::sort;
 
@@ -143,7 +143,7 @@ mod tests {
     use darner_proto::oci::ImageName;
 
     use super::*;
-    use crate::images::tests::repository;
+    use crate::testing::images::repository;
 
     const NOW: u64 = 100;
 

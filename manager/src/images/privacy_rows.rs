@@ -23,10 +23,7 @@ const UPSERT: &str = "INSERT INTO repository_privacy AS known (name, private_ms,
 
 impl ImageCatalogHandle {
     /// A manager calls this before it serves its first request.
-    pub(crate) async fn load_privacy(
-        &self,
-        database: &ManagerDatabase,
-    ) -> Result<(), DatabaseError> {
+    pub async fn load_privacy(&self, database: &ManagerDatabase) -> Result<(), DatabaseError> {
         let parse = |row: &AnyRow| {
             let time = |column: &str| row.try_get(column).map(i64::unsigned_abs);
             let times = PrivacyTimes {
@@ -44,10 +41,7 @@ impl ImageCatalogHandle {
         Ok(())
     }
 
-    pub(crate) async fn save_privacy(
-        &self,
-        database: &ManagerDatabase,
-    ) -> Result<(), DatabaseError> {
+    pub async fn save_privacy(&self, database: &ManagerDatabase) -> Result<(), DatabaseError> {
         let unsaved = self.catalog.lock().privacy.unsaved();
         if unsaved.is_empty() {
             return Ok(());
@@ -72,7 +66,7 @@ impl ImageCatalogHandle {
     }
 
     /// Runs until the process drains.
-    pub(crate) async fn sync_privacy(self, database: ManagerDatabase, shutdown: ProcessShutdown) {
+    pub async fn sync_privacy(self, database: ManagerDatabase, shutdown: ProcessShutdown) {
         // Times only grow, so their sum shows whether any has changed.
         let sql = "SELECT CAST(COALESCE(SUM(private_ms + public_ms), 0) AS BIGINT) FROM repository_privacy";
         let loaded_sum = AtomicI64::new(0);

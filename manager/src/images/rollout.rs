@@ -13,7 +13,7 @@ use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::{PullOutcome, PullProblem, PullRecord};
+use darner_proto_reports::pulls::{PullOutcome, PullProblem, PullRecord};
 
 use super::catalog::Catalog;
 use super::evidence::{PullEvidence, StoredCopy};

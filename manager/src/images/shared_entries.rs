@@ -7,15 +7,15 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
-use darner_proto::holdings::RuntimeImages;
 use darner_proto::name::Repository;
-use darner_proto::outage::report::{ImageStanding, RepositoryStanding, TagStanding};
+use darner_proto_reports::holdings::RuntimeImages;
+use darner_proto_reports::outage::report::{ImageStanding, RepositoryStanding, TagStanding};
 
 /// Further forms of one entry, such as the states of a running download, are not shared.
 const MAX_FORMS: usize = 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct SharedEntries {
+pub struct SharedEntries {
     pub(super) repositories: EntryPool<Repository, RepositoryStanding>,
     pub(super) tags: EntryPool<Digest, TagStanding>,
     pub(super) images: EntryPool<Digest, ImageStanding>,

@@ -7,11 +7,11 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Tag};
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::display_name;
+use darner_proto_reports::holdings::{HeldImageBlob, ImageFacts, ImageKey};
+use darner_proto_reports::pulls::display_name;
 
 use super::DigestPrefix;
 use super::catalog::{Catalog, CatalogImage, NodeId};

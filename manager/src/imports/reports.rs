@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use darner_proto::id::Role;
-use darner_proto::imports::{
+use darner_proto_reports::imports::{
     ImportExchange, ImportLists, ImportedImage, RecoveredImports, UnconfirmedImport,
 };
 use tokio::time::Instant;

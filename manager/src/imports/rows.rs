@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use darner_proto::imports::{ImportList, ImportRow, ImportedImage};
+use darner_proto_reports::imports::{ImportList, ImportRow, ImportedImage};
 
-use crate::database::audit;
 use crate::database::statement::{JsonText, json_column, number, statement};
-use crate::database::{DatabaseError, ManagerDatabase};
+use crate::database::{DatabaseError, ManagerDatabase, audit};
 
 pub(super) async fn ids(database: &ManagerDatabase) -> Result<BTreeSet<u64>, DatabaseError> {
     let ids = database.rows(statement!("SELECT id FROM imported_image"), number);

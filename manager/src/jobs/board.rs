@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
 
 use darner_api::jobs::{ItemState, Job, JobItem};
-use darner_proto::preheat::{MAX_ORDERS, Order, OrderId, OrderReport};
+use darner_proto_reports::preheat::{MAX_ORDERS, Order, OrderId, OrderReport};
 
 use super::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
 use super::unpack::WithoutUnpacker;

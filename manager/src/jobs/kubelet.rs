@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use darner_api::jobs::{Job, JobItem, JobLimits};
 use darner_api::plan::PullPodSettings;
 use darner_proto::oci::{ImageName, Platform};
-use darner_proto::preheat::{Order, OrderId};
+use darner_proto_reports::preheat::{Order, OrderId};
 use darner_service::clock::now_ms;
 
 use super::board::BoardEvent;

@@ -13,10 +13,10 @@ use darner_api::name::Name;
 use darner_api::pins::{ImagePin, PinPlan};
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
-use darner_proto::preheat::MAX_PINS;
+use darner_proto_reports::preheat::MAX_PINS;
 use darner_service::clock::now_ms;
-use darner_service::settings::PinSettings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_settings::PinSettings;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
 

@@ -6,7 +6,7 @@ use darner_api::plan::PullPodSettings;
 use darner_proto::file::FileUrl;
 use darner_proto::name::Reference;
 use darner_proto::oci::{ImageName, Platform};
-use darner_proto::preheat::OrderTarget;
+use darner_proto_reports::preheat::OrderTarget;
 
 use super::TargetNodes;
 use crate::users::hash_of;

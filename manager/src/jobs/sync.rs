@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darner_api::members::NodePresence;
-use darner_proto::preheat::OrderReport;
+use darner_proto_reports::preheat::OrderReport;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;

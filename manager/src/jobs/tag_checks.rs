@@ -8,7 +8,7 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::{HostId, Role};
 use darner_proto::oci::ImageName;
-use darner_proto::preheat::{Order, OrderId, OrderOutcome, OrderReport, OrderTarget};
+use darner_proto_reports::preheat::{Order, OrderId, OrderOutcome, OrderReport, OrderTarget};
 use darner_service::clock::now_ms;
 use tokio::sync::oneshot;
 
@@ -188,7 +188,7 @@ impl Jobs {
 
 #[cfg(test)]
 mod tests {
-    use darner_proto::preheat::OrderProgress;
+    use darner_proto_reports::preheat::OrderProgress;
 
     use super::*;
 

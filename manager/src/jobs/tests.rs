@@ -6,7 +6,7 @@ use darner_api::jobs::{ATTEMPTS, BACKOFF_MS, ItemState, JobItem, JobLimits, MIN_
 use darner_api::name::Name;
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
-use darner_proto::preheat::{
+use darner_proto_reports::preheat::{
     BlobInTransfer, MAX_ORDERS, OrderId, OrderOutcome, OrderProgress, OrderStage, OrderTarget,
 };
 use proptest::prelude::*;

@@ -2,7 +2,7 @@
 //! else a pod. This module decides what the reports of both mean for an item of a job or a pin. Pure.
 
 use darner_api::jobs::{ItemState, JobItem, UnpackStage};
-use darner_proto::preheat::{OrderOutcome, OrderReport, OrderStage};
+use darner_proto_reports::preheat::{OrderOutcome, OrderReport, OrderStage};
 
 use super::kubelet::KubeletOutcome;
 

@@ -1,5 +1,5 @@
-//! The nodes that count but do not report to this manager. It knows neither their images nor their progress with pins and
-//! removals, and each such answer says so.
+//! The members that send no reports to this manager. It knows neither their images nor their progress with pins and
+//! removals, and each response about those says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -9,6 +9,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use darner_service::secret::Secret;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_settings::OidcSettings;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use url::Url;
@@ -125,7 +126,7 @@ async fn grant(
 
 fn oidc(fake: &MockOidcProvider, database: &ManagerDatabase) -> OidcLogin {
     let groups = |name: &str| vec![name.to_owned()];
-    let settings = settings::OidcSettings {
+    let settings = OidcSettings {
         issuer: fake.0.issuer.clone(),
         client_id: "darner".to_owned(),
         client_secret: Some(Secret::new("pass+word")),

@@ -19,11 +19,7 @@ const MAX_EDITS: usize = 5;
 /// Clusters; hosts that match no other belong to `default`, which always exists
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters", tag = "cluster", params(Page),
     responses((status = 200, body = List<StoredCluster>))))]
-pub(crate) async fn list(
-    api: &Api,
-    caller: Viewer,
-    page: Page,
-) -> Result<List<StoredCluster>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<StoredCluster>, Problem> {
     let found = api
         .clusters
         .list(page.after(), page.rows_to_read()?)
@@ -37,11 +33,7 @@ pub(crate) async fn list(
 /// Create a cluster: from now on its hosts use only its own schedulers and seeds
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/clusters", tag = "cluster", request_body = NewCluster,
     responses((status = 201, body = StoredCluster))))]
-pub(crate) async fn create(
-    api: &Api,
-    caller: Admin,
-    new: NewCluster,
-) -> Result<StoredCluster, Problem> {
+pub async fn create(api: &Api, caller: Admin, new: NewCluster) -> Result<StoredCluster, Problem> {
     let NewCluster {
         name,
         by: _,
@@ -67,11 +59,7 @@ pub(crate) async fn create(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters/{name}", tag = "cluster",
     params(("name" = String, Path, description = "The cluster's name")),
     responses((status = 200, body = StoredCluster))))]
-pub(crate) async fn show(
-    api: &Api,
-    caller: Viewer,
-    name: String,
-) -> Result<StoredCluster, Problem> {
+pub async fn show(api: &Api, caller: Viewer, name: String) -> Result<StoredCluster, Problem> {
     let found = get_or_404(api, &name_in_path(&name)?).await?;
     Ok(api.shown_to(&caller, found))
 }
@@ -81,7 +69,7 @@ pub(crate) async fn show(
     params(("name" = String, Path, description = "The cluster's name"),
         ("If-Match" = String, Header, description = "The cluster's ETag, or * for any")),
     responses((status = 200, body = StoredCluster))))]
-pub(crate) async fn replace(
+pub async fn replace(
     api: &Api,
     _: Admin,
     change: ResourceChange,
@@ -116,7 +104,7 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The cluster's name"),
         ("If-Match" = Option<String>, Header, description = "The cluster's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
+pub async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
     let outcome = api.clusters.remove(change.for_database()).await?;
     change.check("cluster", outcome)
 }
@@ -139,7 +127,7 @@ async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
 }
 
 /// Changes a part of a cluster's present settings. If another change comes in between, `edit` is applied to its result.
-pub(crate) async fn edit(
+pub async fn edit(
     api: &Api,
     _: Admin,
     mut change: ResourceChange,

@@ -19,17 +19,17 @@ use crate::images::catalog::Catalog;
 use crate::jobs::JobRequest;
 use crate::users::credentials::ApiCaller;
 
-pub(crate) const HIDDEN: &str = "(hidden)";
+pub const HIDDEN: &str = "(hidden)";
 
 /// A document that may name private content.
-pub(crate) trait Conceal {
+pub trait Conceal {
     /// Hides all names and digests that `catalog` does not know to be public.
     fn conceal(&mut self, catalog: &Catalog);
 }
 
 impl Api {
     /// A document as the caller may see it.
-    pub(crate) fn shown_to<T: Conceal>(&self, caller: &ApiCaller, mut document: T) -> T {
+    pub fn shown_to<T: Conceal>(&self, caller: &ApiCaller, mut document: T) -> T {
         if visibility_of(caller) == Visibility::Public {
             self.images.with_state(|catalog| document.conceal(catalog));
         }

@@ -9,26 +9,25 @@ use darner_api::finding::{Finding, Level};
 use darner_api::members::NodePresence;
 use darner_api::pulls::views::count_text;
 use darner_proto::id::{Role, has_temporary_volume};
-use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
-use darner_proto::shortcoming::{UNPACK_CPU, is_note};
+use darner_proto_reports::imports::some_names;
+use darner_proto_reports::shortcoming::{UNPACK_CPU, is_note};
 use darner_service::clock::now_ms;
 
 use super::Api;
 use super::concealed::HIDDEN;
-use crate::figures::CounterBoard;
-use crate::figures::REPORT_LAG_MS;
+use crate::figures::{CounterBoard, REPORT_LAG_MS};
 use crate::images::Visibility;
 use crate::jobs::MAX_RUNNING;
-use crate::kubernetes::mirror_pods::PendingMirror;
 use crate::membership::roster::RESTART_MS;
 use crate::membership::{MemberKey, MembershipState};
+use crate::pending_mirrors::PendingMirror;
 use crate::sort;
 
-pub(crate) mod metrics;
+pub mod metrics;
 
 /// The list of nodes, with those first that are down or away.
-pub(crate) const ABSENT_NODES_PAGE: &str = "/nodes?order=state";
+pub const ABSENT_NODES_PAGE: &str = "/nodes?order=state";
 /// Maximum number of problems that members report.
 const MAX_SHORTCOMINGS: usize = 20;
 /// How many members with the same problem are named.
@@ -42,11 +41,11 @@ const IN_OUTAGE: &str = "run `darner images --outage` to see what fails. To open
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeCount {
     /// Nodes that are members now.
-    pub(crate) up: usize,
+    pub up: usize,
     /// The seeds among all nodes.
-    pub(crate) seeds: usize,
+    pub seeds: usize,
     /// Those of them that report to other managers.
-    pub(crate) elsewhere: usize,
+    pub elsewhere: usize,
     away: Vec<MemberKey>,
     down: Vec<MemberKey>,
 }
@@ -212,7 +211,7 @@ fn has_gossip(api: &Api, facts: &HealthFacts) -> bool {
 }
 
 /// Whether nodes serve held images, or fail to read a registry.
-pub(crate) fn is_in_outage(api: &Api) -> bool {
+pub fn is_in_outage(api: &Api) -> bool {
     api.counters.with_state(|board| {
         let mut registries = board.registries();
         let mut parts = board.shortcomings_by_kind().into_keys();

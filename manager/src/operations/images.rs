@@ -38,19 +38,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A list of images.
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ImageList {
+pub struct ImageList {
     /// The images by name.
-    pub(crate) items: Vec<ImageSummary>,
+    pub items: Vec<ImageSummary>,
     /// The value of `after` for the following page; null on the last.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
     /// Nodes that have reported their images to this manager.
     pub(crate) reporting: usize,
     /// Images that nodes left out of their reports because they hold too many.
-    pub(crate) left_off: u64,
+    pub left_off: u64,
 }
 
 /// The nodes whose first lists of images are due, sorted.
-pub(crate) fn unreported(api: &Api) -> Vec<MemberKey> {
+pub fn unreported(api: &Api) -> Vec<MemberKey> {
     let mut nodes = api.members.with_state(|it| it.new_nodes());
     api.images
         .with_state(|catalog| nodes.retain(|it| !catalog.knows_all_of(it)));
@@ -79,11 +79,7 @@ pub(crate) async fn wait_for_reports(api: &Api) -> Result<(), Problem> {
 /// After a restart, the first page waits until the nodes have reported their images, or fails with 503.
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images", tag = "images", params(ImageQuery),
     responses((status = 200, body = ImageList))))]
-pub(crate) async fn list(
-    api: &Api,
-    caller: Viewer,
-    query: ImageQuery,
-) -> Result<ImageList, Problem> {
+pub async fn list(api: &Api, caller: Viewer, query: ImageQuery) -> Result<ImageList, Problem> {
     if parse_query(query.clone())?.0.after.is_none() {
         wait_for_reports(api).await?;
     }
@@ -91,11 +87,7 @@ pub(crate) async fn list(
 }
 
 /// The images that nodes have reported so far.
-pub(crate) fn list_reported(
-    api: &Api,
-    caller: Viewer,
-    query: ImageQuery,
-) -> Result<ImageList, Problem> {
+pub fn list_reported(api: &Api, caller: Viewer, query: ImageQuery) -> Result<ImageList, Problem> {
     let (page, filter) = parse_query(query)?;
     let limit = page.limit()?;
     let after = page
@@ -124,7 +116,7 @@ pub(crate) fn list_reported(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images/{digest}", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index of which nodes hold a single image")),
     responses((status = 200, body = ShownImage))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, digest: String) -> Result<ShownImage, Problem> {
+pub async fn show(api: &Api, caller: Viewer, digest: String) -> Result<ShownImage, Problem> {
     let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let visibility = visibility_of(&caller);
@@ -139,7 +131,7 @@ pub(crate) async fn show(api: &Api, caller: Viewer, digest: String) -> Result<Sh
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images/{digest}/nodes", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index of which nodes hold a single image"), Page),
     responses((status = 200, body = List<ImageHolder>))))]
-pub(crate) async fn nodes(
+pub async fn nodes(
     api: &Api,
     caller: Viewer,
     digest: String,
@@ -214,7 +206,7 @@ fn describe_holder(holder: &CatalogHolderView, image: &CatalogImageView) -> Imag
 }
 
 /// Private images are shown only to operators and administrators.
-pub(crate) fn visibility_of(caller: &ApiCaller) -> Visibility {
+pub fn visibility_of(caller: &ApiCaller) -> Visibility {
     if caller.role >= UserRole::Operator {
         Visibility::All
     } else {

@@ -4,7 +4,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::StatusCode;
 use darner_api::imports::{AdditionQuery, ImportQuery, RecoveryQuery};
 use darner_api::page::List;
-use darner_proto::imports::{
+use darner_proto_reports::imports::{
     ChangedImports, ImportRow, MAX_REQUEST, NewImports, RecoveredImports, TagChange,
 };
 

@@ -19,11 +19,7 @@ const MAX_KEY: usize = 255;
 /// Jobs, latest first
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs", tag = "jobs", params(JobQuery),
     responses((status = 200, body = List<JobSummary>))))]
-pub(crate) async fn list(
-    api: &Api,
-    caller: Viewer,
-    query: JobQuery,
-) -> Result<List<JobSummary>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, query: JobQuery) -> Result<List<JobSummary>, Problem> {
     let filter = JobFilter {
         phase: query.phase,
         by: text("by", query.by.as_ref())?,
@@ -46,7 +42,7 @@ pub(crate) async fn list(
         description = "the client's name for this request: a retry with the same name returns the same job")),
     responses((status = 201, body = ShownJob),
         (status = 200, body = ShownJob, description = "the job that the same request has created before"))))]
-pub(crate) async fn create(
+pub async fn create(
     api: &Api,
     caller: Operator,
     key: Option<HeaderValue>,
@@ -84,7 +80,7 @@ fn request_key(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs/{id}", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, body = ShownJob))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<ShownJob, Problem> {
+pub async fn show(api: &Api, caller: Viewer, id: String) -> Result<ShownJob, Problem> {
     let job = api.jobs.get(&id).await?;
     let job = job.ok_or_else(|| Problem::no_such("job", &id))?;
     Ok(api.shown_to(&caller, job).into())
@@ -116,7 +112,7 @@ pub(crate) async fn events(api: &Api, caller: Viewer, id: String) -> Result<Resp
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs/{id}/cancel", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, body = ShownJob))))]
-pub(crate) async fn cancel(api: &Api, caller: Operator, id: String) -> Result<ShownJob, Problem> {
+pub async fn cancel(api: &Api, caller: Operator, id: String) -> Result<ShownJob, Problem> {
     let job = api.jobs.cancel(&id, &caller.actor()).await?;
     Ok(job.into())
 }
@@ -125,7 +121,7 @@ pub(crate) async fn cancel(api: &Api, caller: Operator, id: String) -> Result<Sh
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/jobs/{id}/retry", tag = "jobs",
     params(("id" = String, Path, description = "The job's id")),
     responses((status = 200, body = ShownJob))))]
-pub(crate) async fn retry(api: &Api, caller: Operator, id: String) -> Result<ShownJob, Problem> {
+pub async fn retry(api: &Api, caller: Operator, id: String) -> Result<ShownJob, Problem> {
     let job = api.jobs.retry(&id, &caller.actor()).await?;
     Ok(job.into())
 }

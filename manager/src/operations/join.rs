@@ -18,7 +18,7 @@ use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
 /// Join tokens that have not expired
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/join-tokens", tag = "cluster", params(Page),
     responses((status = 200, body = List<JoinTokenInfo>))))]
-pub(crate) async fn list(api: &Api, _: Admin, page: Page) -> Result<List<JoinTokenInfo>, Problem> {
+pub async fn list(api: &Api, _: Admin, page: Page) -> Result<List<JoinTokenInfo>, Problem> {
     let tokens = authority(api)?.tokens().await?;
     let limit = page.limit()?;
     let after = page.after().to_owned();
@@ -30,11 +30,7 @@ pub(crate) async fn list(api: &Api, _: Admin, page: Page) -> Result<List<JoinTok
 /// Create a join token
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/join-tokens", tag = "cluster", request_body = NewJoinToken,
     responses((status = 201, body = MadeJoinToken))))]
-pub(crate) async fn create(
-    api: &Api,
-    caller: Admin,
-    new: NewJoinToken,
-) -> Result<MadeJoinToken, Problem> {
+pub async fn create(api: &Api, caller: Admin, new: NewJoinToken) -> Result<MadeJoinToken, Problem> {
     if !(1..=MAX_USES).contains(&new.uses) {
         return Err(Problem::bad_request(format!(
             "uses: is not 1 to {MAX_USES}"
@@ -70,7 +66,7 @@ pub(crate) async fn create(
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/join-tokens/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The token's id")),
     responses((status = 204))))]
-pub(crate) async fn revoke(api: &Api, caller: Admin, id: String) -> Result<(), Problem> {
+pub async fn revoke(api: &Api, caller: Admin, id: String) -> Result<(), Problem> {
     if authority(api)?.remove_token(&id, &caller.actor()).await? {
         Ok(())
     } else {
@@ -81,13 +77,13 @@ pub(crate) async fn revoke(api: &Api, caller: Admin, id: String) -> Result<(), P
 /// A node whose certificates were revoked.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct RevokedNode {
+pub struct RevokedNode {
     /// The node's id.
-    pub(crate) id: String,
+    pub id: String,
     /// Whether a process of this id is known to have joined. Processes with tokens of `[manager]
     /// join_tokens_file` or with certificates from files are not listed: if this is false, check
     /// that the id is right.
-    pub(crate) known: bool,
+    pub known: bool,
 }
 
 /// Revoke a node's certificates: within a minute every process refuses them
@@ -95,11 +91,7 @@ pub(crate) struct RevokedNode {
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 200, body = RevokedNode),
         (status = 404, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json", description = "no process of this id has ever joined"))))]
-pub(crate) async fn revoke_node(
-    api: &Api,
-    caller: Admin,
-    id: String,
-) -> Result<RevokedNode, Problem> {
+pub async fn revoke_node(api: &Api, caller: Admin, id: String) -> Result<RevokedNode, Problem> {
     let node: HostId = id.parse().map_err(|_| Problem::no_such("node", &id))?;
     let revoked = authority(api)?.revoke(&node, &caller.actor()).await?;
     let known = revoked == RevokeOutcome::Known;

@@ -29,29 +29,29 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Interval of keep-alive comments on a stream without events.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The event with the main part of a console's page.
-pub(crate) const PAGE_EVENT: &str = "main";
+pub const PAGE_EVENT: &str = "main";
 /// Scripts do not see comments, which also go on while the state cannot be read. So a page that has not changed for this long
 /// gets the event `unchanged`. `console.js` warns after three such intervals.
 const UNCHANGED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The open streams. Clones share the limit.
 #[derive(Debug, Clone)]
-pub(crate) struct EventStreams {
+pub struct EventStreams {
     permits: Arc<Semaphore>,
     shutdown: ProcessShutdown,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct LiveState {
+pub struct LiveState {
     /// The name of its event.
     name: &'static str,
     data: String,
     /// The final state: the stream ends.
-    pub(crate) ended: bool,
+    pub ended: bool,
 }
 
 impl LiveState {
-    pub(crate) fn of(name: &'static str, data: String) -> Self {
+    pub fn of(name: &'static str, data: String) -> Self {
         Self {
             name,
             data,
@@ -59,7 +59,7 @@ impl LiveState {
         }
     }
 
-    pub(crate) fn json(name: &'static str, sent: &impl Serialize) -> Self {
+    pub fn json(name: &'static str, sent: &impl Serialize) -> Self {
         Self::of(name, serde_json::to_string(sent).unwrap_or_default())
     }
 }
@@ -77,7 +77,7 @@ impl EventStreams {
 
     /// Responds with a stream of what `read_state` returns. If the first call fails, so does the request;
     /// a later failure ends the stream.
-    pub(crate) fn follow<F>(
+    pub fn follow<F>(
         &self,
         mut read_state: impl FnMut() -> F + Send + 'static,
     ) -> BoxFuture<'_, Result<Response, Problem>>

@@ -15,36 +15,32 @@ use crate::database::audit::{self, AuditFilter, AuditLine};
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct AuditQuery {
+pub struct AuditQuery {
     /// Maximum number of items.
     #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
+    pub limit: Option<usize>,
     /// `next` of the previous page.
-    pub(crate) after: Option<String>,
+    pub after: Option<String>,
     /// Only changes by this account, itself or with a token, or by another actor as it is written
     /// in the log.
     #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) actor: Option<String>,
+    pub actor: Option<String>,
     /// Only this action, such as `user.create`.
     #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) action: Option<String>,
+    pub action: Option<String>,
     /// Only changes to this object.
     #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) object: Option<String>,
+    pub object: Option<String>,
     /// Only from this time on: an age such as `2h`, a date or time in RFC 3339 (UTC if there is no offset), or Unix time in ms.
-    pub(crate) since: Option<String>,
+    pub since: Option<String>,
     /// Only before this time, in the same format.
-    pub(crate) until: Option<String>,
+    pub until: Option<String>,
 }
 
 /// The audit log, newest first
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/audit", tag = "people", params(AuditQuery),
     responses((status = 200, body = List<AuditLine>))))]
-pub(crate) async fn list(
-    api: &Api,
-    _: Admin,
-    query: AuditQuery,
-) -> Result<List<AuditLine>, Problem> {
+pub async fn list(api: &Api, _: Admin, query: AuditQuery) -> Result<List<AuditLine>, Problem> {
     let (page, filter) = query.parsed()?;
     let before = page.after.as_deref().map(str::parse::<i64>).transpose();
     let bad = |_| Problem::bad_request("after: is not a `next` value of this list");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery, NodeRole};
 use darner_api::page::List;
 use darner_proto::id::{Host, HostId, Role};
-use darner_proto::shortcoming::{Shortcoming, is_note};
+use darner_proto_reports::shortcoming::{Shortcoming, is_note};
 use serde::Serialize;
 
 use super::Api;
@@ -32,25 +32,21 @@ struct MemberFilter<'a> {
 /// The configuration that members receive.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Version))]
-pub(crate) struct ConfigurationInfo {
+pub struct ConfigurationInfo {
     /// Increases with every change.
-    pub(crate) version: u64,
+    pub version: u64,
     /// The number of schedulers in it.
-    pub(crate) schedulers: usize,
+    pub schedulers: usize,
     /// The number of seeds in it.
-    pub(crate) seeds: usize,
+    pub seeds: usize,
     /// Whether processes communicate in plain text (`[identity] insecure`).
-    pub(crate) insecure: bool,
+    pub insecure: bool,
 }
 
 /// Mirrors and seeds
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes", tag = "cluster", params(NodeQuery),
     responses((status = 200, body = List<MemberInfo>))))]
-pub(crate) async fn nodes(
-    api: &Api,
-    _: Viewer,
-    query: NodeQuery,
-) -> Result<List<MemberInfo>, Problem> {
+pub async fn nodes(api: &Api, _: Viewer, query: NodeQuery) -> Result<List<MemberInfo>, Problem> {
     list(
         api,
         NodeRole::or_both(query.role),
@@ -63,7 +59,7 @@ pub(crate) async fn nodes(
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/nodes/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 204))))]
-pub(crate) async fn remove_node(api: &Api, caller: Operator, id: String) -> Result<(), Problem> {
+pub async fn remove_node(api: &Api, caller: Operator, id: String) -> Result<(), Problem> {
     let node: HostId = id.parse().map_err(|_| Problem::no_such("node", &id))?;
     let presence = api.members.with_state(|it| Some(it.node(&node)?.1));
     if presence.ok_or_else(|| Problem::no_such("node", &id))? == NodePresence::Up {
@@ -90,7 +86,7 @@ pub(crate) async fn seeds(
 /// Schedulers
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedulers", tag = "cluster", params(MemberQuery),
     responses((status = 200, body = List<MemberInfo>))))]
-pub(crate) async fn schedulers(
+pub async fn schedulers(
     api: &Api,
     _: Viewer,
     query: MemberQuery,
@@ -101,7 +97,7 @@ pub(crate) async fn schedulers(
 /// The configuration of members
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/configuration", tag = "cluster",
     responses((status = 200, body = ConfigurationInfo))))]
-pub(crate) async fn configuration(api: &Api, _: Viewer) -> Result<ConfigurationInfo, Problem> {
+pub async fn configuration(api: &Api, _: Viewer) -> Result<ConfigurationInfo, Problem> {
     let reported = api
         .members
         .with_state(|membership| membership.published().clone());

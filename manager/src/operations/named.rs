@@ -9,27 +9,23 @@ use crate::users::credentials::ApiCaller;
 
 /// A caller's request to create, change or remove a resource.
 #[derive(Debug)]
-pub(crate) struct ResourceChange {
+pub struct ResourceChange {
     /// The actor for the audit log.
-    pub(crate) actor: String,
-    pub(crate) name: Name,
+    pub actor: String,
+    pub name: Name,
     /// The version that the resource must have; `None` for any.
-    pub(crate) expected: Option<i64>,
+    pub expected: Option<i64>,
 }
 
 impl ResourceChange {
     /// The creation of a resource.
-    pub(crate) fn new(caller: &ApiCaller, name: Name) -> Result<Self, Problem> {
+    pub fn new(caller: &ApiCaller, name: Name) -> Result<Self, Problem> {
         check_new(&name)?;
         Self::in_path(caller, name.as_str(), None)
     }
 
     /// A change of the resource that a path names.
-    pub(crate) fn in_path(
-        caller: &ApiCaller,
-        name: &str,
-        expected: Option<i64>,
-    ) -> Result<Self, Problem> {
+    pub fn in_path(caller: &ApiCaller, name: &str, expected: Option<i64>) -> Result<Self, Problem> {
         Ok(Self {
             actor: caller.actor(),
             name: name_in_path(name)?,
@@ -46,7 +42,7 @@ impl ResourceChange {
     }
 
     /// Converts the result of this change to a `kind` of resource.
-    pub(crate) fn check(&self, kind: &str, outcome: ChangeOutcome) -> Result<(), Problem> {
+    pub fn check(&self, kind: &str, outcome: ChangeOutcome) -> Result<(), Problem> {
         let name = &self.name;
         match outcome {
             ChangeOutcome::Applied => Ok(()),

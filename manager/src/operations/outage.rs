@@ -8,7 +8,7 @@ use darner_api::pulls::query::PullFilter;
 use darner_api::pulls::views::PullView;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::PullOutcome;
+use darner_proto_reports::pulls::PullOutcome;
 use darner_service::clock::now_ms;
 
 use super::Api;
@@ -30,7 +30,7 @@ const MAX_BYPASSED: usize = 1000;
 /// It sends the registries no request. After a restart, it waits until the nodes have reported their images, or fails with 503.
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/outage", tag = "images", params(OutageQuery),
     responses((status = 200, body = OutageForecast))))]
-pub(crate) async fn show(
+pub async fn show(
     api: &Api,
     caller: Viewer,
     query: OutageQuery,
@@ -40,14 +40,14 @@ pub(crate) async fn show(
 }
 
 /// Those of the `awaited` nodes whose first reports are still due, in words.
-pub(crate) fn missing_reports(api: &Api, awaited: &[MemberKey]) -> Option<String> {
+pub fn missing_reports(api: &Api, awaited: &[MemberKey]) -> Option<String> {
     let mut nodes = unreported(api);
     nodes.retain(|it| awaited.binary_search(it).is_ok());
     summarise(nodes.iter().map(|it| ("outstanding", it.id.as_str())))
 }
 
 /// The forecast from the reports so far.
-pub(crate) async fn of_reported(
+pub async fn of_reported(
     api: &Api,
     caller: Viewer,
     query: OutageQuery,

@@ -36,13 +36,13 @@ const MAX_VERSIONS: usize = 10;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PastPoint {
     /// Unix time in ms.
-    pub(crate) at_ms: i64,
+    pub at_ms: i64,
     /// Bytes sent to clients until then.
-    pub(crate) served_bytes: ServedBytes,
+    pub served_bytes: ServedBytes,
     /// Bytes received from registries until then.
-    pub(crate) upstream_bytes: u64,
+    pub upstream_bytes: u64,
     /// Requests sent to registries until then.
-    pub(crate) upstream_requests: u64,
+    pub upstream_requests: u64,
 }
 
 /// The history of a span of time. It leaves out what a node had counted before this manager first heard
@@ -51,13 +51,13 @@ pub(crate) struct PastPoint {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Past {
     /// The points, oldest first.
-    pub(crate) items: Vec<PastPoint>,
+    pub items: Vec<PastPoint>,
 }
 
 /// A span of time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum PastSpan {
+pub enum PastSpan {
     /// Half an hour, in steps of 5 s.
     #[default]
     #[serde(rename = "30m")]
@@ -78,117 +78,117 @@ pub(crate) struct PastQuery {
     /// How far back.
     #[serde(default)]
     #[cfg_attr(test, param(inline, required = false))]
-    pub(crate) span: PastSpan,
+    pub span: PastSpan,
 }
 
 /// A registry with the nodes' counters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct UpstreamInfo {
+pub struct UpstreamInfo {
     /// Its id.
-    pub(crate) registry: String,
+    pub registry: String,
     /// Nodes that have sent requests to it since they started.
-    pub(crate) nodes: usize,
+    pub nodes: usize,
     /// Requests sent to it.
-    pub(crate) requests: u64,
+    pub requests: u64,
     /// Bytes of layers and files received from it.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// Reads that failed.
-    pub(crate) errors: u64,
+    pub errors: u64,
     /// The lowest rate limit of any node in the registry's window, if it reports one.
-    pub(crate) limit: Option<u64>,
+    pub limit: Option<u64>,
     /// The lowest remaining quota of any node.
-    pub(crate) remaining: Option<u64>,
+    pub remaining: Option<u64>,
     /// Until when nodes back off because the registry asked for it, Unix time in seconds.
-    pub(crate) quiet_until: Option<u64>,
+    pub quiet_until: Option<u64>,
     /// When the rate limit resets, Unix time in seconds; null if the registry does not name a time.
-    pub(crate) resets_at: Option<u64>,
+    pub resets_at: Option<u64>,
     /// The time in which `limit` requests are allowed, if the registry names it.
-    pub(crate) window_seconds: Option<u64>,
+    pub window_seconds: Option<u64>,
     /// The latest error of any node, also if the registry works again. Missing and private images do not count.
-    pub(crate) last_error: Option<UpstreamLastError>,
+    pub last_error: Option<UpstreamLastError>,
     /// When the manager last heard of a read that succeeded, Unix time in ms; null if it has not since its start.
-    pub(crate) last_success_ms: Option<u64>,
+    pub last_success_ms: Option<u64>,
     /// Reads that failed since the last one that succeeded; null if there are few.
-    pub(crate) failing: Option<FailingReads>,
+    pub failing: Option<FailingReads>,
 }
 
 /// A read from a registry that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct UpstreamLastError {
+pub struct UpstreamLastError {
     /// What failed, and why.
-    pub(crate) message: String,
+    pub message: String,
     /// When it failed, Unix time in ms.
-    pub(crate) at_ms: u64,
+    pub at_ms: u64,
     /// The node that read.
-    pub(crate) node: String,
+    pub node: String,
 }
 
 /// Reads from a registry that failed, with none in between that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct FailingReads {
+pub struct FailingReads {
     /// Their number.
-    pub(crate) reads: u64,
+    pub reads: u64,
     /// The first of them, Unix time in ms.
-    pub(crate) since_ms: u64,
+    pub since_ms: u64,
 }
 
 /// Registries that nodes have sent requests to.
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Upstreams))]
-pub(crate) struct UpstreamList {
+pub struct UpstreamList {
     /// The start of the sums, Unix time in ms: a week ago, or when the manager began to count.
-    pub(crate) since_ms: u64,
+    pub since_ms: u64,
     /// The registries by name.
-    pub(crate) items: Vec<UpstreamInfo>,
+    pub items: Vec<UpstreamInfo>,
 }
 
 /// A node with its counters.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Node))]
-pub(crate) struct NodeDetails {
+pub struct NodeDetails {
     #[serde(flatten)]
-    pub(crate) member: MemberInfo,
+    pub member: MemberInfo,
     /// Null until it has reported, and at managers that do not hear it.
-    pub(crate) counted: Option<NodeCounters>,
+    pub counted: Option<NodeCounters>,
 }
 
 /// A node's traffic, and its present state.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Counted))]
-pub(crate) struct NodeCounters {
+pub struct NodeCounters {
     /// The start of the sums, Unix time in ms: the start of the day (UTC) a week ago, or when the manager began to count.
-    pub(crate) since_ms: u64,
+    pub since_ms: u64,
     /// Bytes of layers and files sent to clients.
-    pub(crate) served_bytes: ServedBytes,
+    pub served_bytes: ServedBytes,
     /// Requests of clients.
-    pub(crate) requests: u64,
+    pub requests: u64,
     /// Failed requests.
-    pub(crate) errors: u64,
+    pub errors: u64,
     /// Bytes sent to other nodes.
-    pub(crate) uploaded_bytes: u64,
+    pub uploaded_bytes: u64,
     /// Downloads in progress.
-    pub(crate) running: u64,
+    pub running: u64,
     /// Bytes in its store.
-    pub(crate) held_bytes: u64,
+    pub held_bytes: u64,
     /// Bytes that it reads from its container runtime's files, and keeps no second copy of.
-    pub(crate) shared_bytes: u64,
+    pub shared_bytes: u64,
     /// Capacity of its store in bytes.
-    pub(crate) capacity_bytes: u64,
+    pub capacity_bytes: u64,
     /// Requests sent to registries.
-    pub(crate) upstream_requests: u64,
+    pub upstream_requests: u64,
     /// Bytes of layers and files received from them.
-    pub(crate) upstream_bytes: u64,
+    pub upstream_bytes: u64,
     /// The version of its program.
-    pub(crate) version: String,
+    pub version: String,
 }
 
 /// An overview of the cluster
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/overview", tag = "cluster",
     responses((status = 200, body = Overview))))]
-pub(crate) async fn overview(api: &Api, caller: Viewer) -> Result<Overview, Problem> {
+pub async fn overview(api: &Api, caller: Viewer) -> Result<Overview, Problem> {
     Ok(build_overview(api, visibility_of(&caller)).await)
 }
 
@@ -228,7 +228,7 @@ pub(crate) async fn past(
 /// Registries with the nodes' counters
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/upstreams", tag = "cluster",
     responses((status = 200, body = UpstreamList))))]
-pub(crate) async fn upstreams(api: &Api, _: Viewer) -> Result<UpstreamList, Problem> {
+pub async fn upstreams(api: &Api, _: Viewer) -> Result<UpstreamList, Problem> {
     let week = api.pulls.week(TrafficScope::Registries).await;
     Ok(UpstreamList {
         since_ms: week.since_ms,
@@ -242,7 +242,7 @@ pub(crate) async fn upstreams(api: &Api, _: Viewer) -> Result<UpstreamList, Prob
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 200, body = NodeDetails))))]
-pub(crate) async fn node(api: &Api, _: Viewer, id: String) -> Result<NodeDetails, Problem> {
+pub async fn node(api: &Api, _: Viewer, id: String) -> Result<NodeDetails, Problem> {
     let absent = || Problem::no_such("node", &id);
     let host: HostId = id.parse().map_err(|_| absent())?;
     let found = api.members.with_state(|membership| {
@@ -409,7 +409,7 @@ impl From<Point<CLUSTER_TOTALS>> for PastPoint {
 
 impl NodeCounters {
     /// `None` unless the node has reported to this manager.
-    pub(crate) fn new(key: &MemberKey, board: &CounterBoard, week: &WeekTraffic) -> Option<Self> {
+    pub fn new(key: &MemberKey, board: &CounterBoard, week: &WeekTraffic) -> Option<Self> {
         let (figures, traffic) = (board.node(key)?, week.of_node(key));
         Some(Self {
             since_ms: week.since_ms,

@@ -14,16 +14,16 @@ const MAX_TEXT: usize = 512;
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct Page {
+pub struct Page {
     /// Maximum number of items.
     #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
+    pub limit: Option<usize>,
     /// `next` of the previous page.
-    pub(crate) after: Option<String>,
+    pub after: Option<String>,
 }
 
 impl Page {
-    pub(crate) fn limit(&self) -> Result<usize, Problem> {
+    pub fn limit(&self) -> Result<usize, Problem> {
         match self.limit.unwrap_or(PAGE) {
             limit @ 1..=PAGE => Ok(limit),
             _ => Err(Problem::bad_request(format!("limit: is not 1 to {PAGE}"))),
@@ -36,7 +36,7 @@ impl Page {
         Ok(i64::try_from(limit).unwrap_or(i64::MAX))
     }
 
-    pub(crate) fn after(&self) -> &str {
+    pub fn after(&self) -> &str {
         self.after.as_deref().unwrap_or_default()
     }
 }

@@ -15,7 +15,7 @@ use crate::users::accounts::{self, AccountChange, AccountOutcome};
 /// Accounts
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/users", tag = "people", params(UserQuery),
     responses((status = 200, body = List<Account>))))]
-pub(crate) async fn list(
+pub async fn list(
     api: &Api,
     _: Admin,
     UserQuery { limit, after, role }: UserQuery,
@@ -29,7 +29,7 @@ pub(crate) async fn list(
 /// Create an account
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/users", tag = "people", request_body = NewUser,
     responses((status = 201, body = Account), (status = 409, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
-pub(crate) async fn create(api: &Api, caller: Admin, new: NewUser) -> Result<Account, Problem> {
+pub async fn create(api: &Api, caller: Admin, new: NewUser) -> Result<Account, Problem> {
     super::named::check_new(&new.name)?;
     let password = api.passwords.hash(&Secret::new(new.password)).await?;
     let created = accounts::create(
@@ -54,7 +54,7 @@ pub(crate) async fn create(api: &Api, caller: Admin, new: NewUser) -> Result<Acc
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/users/{name}", tag = "people",
     params(("name" = String, Path, description = "The account")),
     responses((status = 200, body = Account))))]
-pub(crate) async fn show(api: &Api, _: Admin, name: String) -> Result<Account, Problem> {
+pub async fn show(api: &Api, _: Admin, name: String) -> Result<Account, Problem> {
     get_or_404(api, &name_in_path(&name)?).await
 }
 
@@ -63,7 +63,7 @@ pub(crate) async fn show(api: &Api, _: Admin, name: String) -> Result<Account, P
     params(("name" = String, Path, description = "The account"),
         ("If-Match" = String, Header, description = "The account's ETag, or * for any")),
     responses((status = 200, body = Account))))]
-pub(crate) async fn change(
+pub async fn change(
     api: &Api,
     _: Admin,
     change: ResourceChange,
@@ -92,7 +92,7 @@ pub(crate) async fn change(
     params(("name" = String, Path, description = "The account"),
         ("If-Match" = Option<String>, Header, description = "The account's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
+pub async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
     let ResourceChange {
         actor,
         name,

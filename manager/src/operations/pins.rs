@@ -14,7 +14,7 @@ use crate::jobs::pins::check_pin;
 /// Pins, each with its state on the nodes of this manager
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins", tag = "jobs", params(Page),
     responses((status = 200, body = List<ImagePin>))))]
-pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<ImagePin>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<ImagePin>, Problem> {
     let found = api.pins.list(page.after()).await?;
     Ok(List::of(
         api.shown_to(&caller, found),
@@ -26,7 +26,7 @@ pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<I
 /// Create a pin: nodes keep its images, also those that join later, and follow its tags
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/pins", tag = "jobs", request_body = NewPin,
     responses((status = 201, body = ImagePin))))]
-pub(crate) async fn create(api: &Api, caller: Operator, new: NewPin) -> Result<ImagePin, Problem> {
+pub async fn create(api: &Api, caller: Operator, new: NewPin) -> Result<ImagePin, Problem> {
     let plan = PinPlan {
         job: new.job,
         check_every_seconds: new.check_every_seconds,
@@ -41,7 +41,7 @@ pub(crate) async fn create(api: &Api, caller: Operator, new: NewPin) -> Result<I
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The pin's name")),
     responses((status = 200, body = ImagePin))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<ImagePin, Problem> {
+pub async fn show(api: &Api, caller: Viewer, name: String) -> Result<ImagePin, Problem> {
     let found = get_or_404(api, &name_in_path(&name)?).await?;
     Ok(api.shown_to(&caller, found))
 }
@@ -51,7 +51,7 @@ pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Imag
     params(("name" = String, Path, description = "The pin's name"),
         ("If-Match" = String, Header, description = "The pin's ETag, or * for any")),
     responses((status = 200, body = ImagePin))))]
-pub(crate) async fn replace(
+pub async fn replace(
     api: &Api,
     _: Operator,
     change: ResourceChange,
@@ -67,7 +67,7 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The pin's name"),
         ("If-Match" = Option<String>, Header, description = "The pin's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(api: &Api, _: Operator, change: ResourceChange) -> Result<(), Problem> {
+pub async fn remove(api: &Api, _: Operator, change: ResourceChange) -> Result<(), Problem> {
     check(api, &change, None)?;
     change.check("pin", api.pins.remove(change.for_database()).await?)
 }

@@ -14,14 +14,14 @@ const RETRY_AFTER: &str = "5";
 
 /// An error response. Its type is `about:blank`, so the status says what it is.
 #[derive(Debug, Clone)]
-pub(crate) struct Problem {
+pub struct Problem {
     status: StatusCode,
     detail: String,
     retry_after: Option<String>,
 }
 
 impl Problem {
-    pub(crate) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
+    pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         Self {
             status,
             detail: detail.into(),
@@ -29,16 +29,16 @@ impl Problem {
         }
     }
 
-    pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
+    pub fn bad_request(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, detail)
     }
 
-    pub(crate) fn not_found(what: &str) -> Self {
+    pub fn not_found(what: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format!("nothing is at {what}"))
     }
 
     /// `kind` is a noun, such as `node`.
-    pub(crate) fn no_such(kind: &str, name: &str) -> Self {
+    pub fn no_such(kind: &str, name: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format!("there is no {kind} {name}"))
     }
 
@@ -47,12 +47,12 @@ impl Problem {
         Self::new(StatusCode::METHOD_NOT_ALLOWED, why)
     }
 
-    pub(crate) fn unauthorized() -> Self {
+    pub fn unauthorized() -> Self {
         let why = "the token or session is missing, expired or revoked; log in, or send a token: Authorization: Bearer …";
         Self::new(StatusCode::UNAUTHORIZED, why)
     }
 
-    pub(crate) fn forbidden(why: impl Into<String>) -> Self {
+    pub fn forbidden(why: impl Into<String>) -> Self {
         Self::new(StatusCode::FORBIDDEN, why)
     }
 
@@ -64,17 +64,17 @@ impl Problem {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, why).retry_after(RETRY_AFTER)
     }
 
-    pub(crate) fn status(&self) -> StatusCode {
+    pub fn status(&self) -> StatusCode {
         self.status
     }
 
     /// What is wrong, and what to do about it.
-    pub(crate) fn detail(&self) -> &str {
+    pub fn detail(&self) -> &str {
         &self.detail
     }
 
     /// Seconds after which a retry makes sense.
-    pub(crate) fn retry_after_seconds(&self) -> Option<&str> {
+    pub fn retry_after_seconds(&self) -> Option<&str> {
         self.retry_after.as_deref()
     }
 

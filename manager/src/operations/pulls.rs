@@ -24,11 +24,7 @@ use crate::users::credentials::ApiCaller;
 /// Pulls of images and models, without their layers
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pulls", tag = "pulls", params(PullQuery),
     responses((status = 200, body = List<PullView>))))]
-pub(crate) async fn list(
-    api: &Api,
-    caller: Viewer,
-    query: PullQuery,
-) -> Result<List<PullView>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, query: PullQuery) -> Result<List<PullView>, Problem> {
     let limit = checked_limit(query.limit)?;
     let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
     let found = api
@@ -39,7 +35,7 @@ pub(crate) async fn list(
 }
 
 /// The pulls that the caller may see, with their layers and sizes.
-pub(crate) async fn sized(
+pub async fn sized(
     api: &Api,
     caller: &ApiCaller,
     filter: &PullFilter,
@@ -61,7 +57,7 @@ pub(crate) async fn sized(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pulls/{id}", tag = "pulls",
     params(("id" = String, Path, description = "The pull's id, as in the node's log")),
     responses((status = 200, body = PullView))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<PullView, Problem> {
+pub async fn show(api: &Api, caller: Viewer, id: String) -> Result<PullView, Problem> {
     let not_found = || Problem::no_such("record of the pull", &id);
     let wanted = id.to_lowercase().parse().map_err(|_| not_found())?;
     let found = api.pulls.get(visibility_of(&caller), wanted).await?;
@@ -71,11 +67,7 @@ pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<PullVi
 /// Pulls that bypassed the mirror, by registry, with the setting that would mirror them
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/bypasses", tag = "pulls", params(PeriodQuery),
     responses((status = 200, body = BypassList))))]
-pub(crate) async fn bypasses(
-    api: &Api,
-    _: Viewer,
-    query: PeriodQuery,
-) -> Result<BypassList, Problem> {
+pub async fn bypasses(api: &Api, _: Viewer, query: PeriodQuery) -> Result<BypassList, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
     let mut bypasses = api.pulls.bypasses(period, limit).await?;
@@ -86,11 +78,7 @@ pub(crate) async fn bypasses(
 /// The traffic that was saved in a period, and the images that saved most
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/savings", tag = "pulls", params(PeriodQuery),
     responses((status = 200, body = Savings))))]
-pub(crate) async fn savings(
-    api: &Api,
-    caller: Viewer,
-    query: PeriodQuery,
-) -> Result<Savings, Problem> {
+pub async fn savings(api: &Api, caller: Viewer, query: PeriodQuery) -> Result<Savings, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
     let mut savings = api
@@ -105,11 +93,7 @@ pub(crate) async fn savings(
 /// How long pods waited for images in a period, and the images with the longest waits
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pod-waits", tag = "pulls", params(PeriodQuery),
     responses((status = 200, body = PodWaits))))]
-pub(crate) async fn pod_waits(
-    api: &Api,
-    caller: Viewer,
-    query: PeriodQuery,
-) -> Result<PodWaits, Problem> {
+pub async fn pod_waits(api: &Api, caller: Viewer, query: PeriodQuery) -> Result<PodWaits, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
     let waits = api
@@ -139,7 +123,7 @@ async fn uncounted_nodes(api: &Api) -> Result<String, Problem> {
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes/{id}/disk", tag = "pulls",
     params(("id" = String, Path, description = "The id of a mirror or seed")),
     responses((status = 200, body = DiskView))))]
-pub(crate) async fn disk(api: &Api, caller: Viewer, id: String) -> Result<DiskView, Problem> {
+pub async fn disk(api: &Api, caller: Viewer, id: String) -> Result<DiskView, Problem> {
     let not_found = || {
         let why = format!(
             "no node {id} has reported its disk; check the id, and that the node runs this version"

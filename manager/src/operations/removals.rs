@@ -5,7 +5,7 @@ use darner_api::images::ShownRemoval;
 use darner_api::page::List;
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
-use darner_proto::imports::{ImportSelector, some_names};
+use darner_proto_reports::imports::{ImportSelector, some_names};
 
 use super::Api;
 use super::images::{visibility_of, wait_for_reports};
@@ -30,11 +30,7 @@ const MAX_WAITING: usize = 100;
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/images/{digest}", tag = "images",
     params(("digest" = String, Path, description = "The digest of the image's manifest, or of an index to remove all its images")),
     responses((status = 202, body = ShownRemoval))))]
-pub(crate) async fn remove(
-    api: &Api,
-    caller: Operator,
-    digest: String,
-) -> Result<ShownRemoval, Problem> {
+pub async fn remove(api: &Api, caller: Operator, digest: String) -> Result<ShownRemoval, Problem> {
     let absent = || Problem::no_such("image", &digest);
     let key: Digest = digest.parse().map_err(|_| absent())?;
     let visibility = visibility_of(&caller);
@@ -105,11 +101,7 @@ fn name(image: &CatalogImageView) -> String {
 /// The removals of the last week, latest first
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals", tag = "images", params(Page),
     responses((status = 200, body = List<ShownRemoval>))))]
-pub(crate) async fn list(
-    api: &Api,
-    _: Operator,
-    page: Page,
-) -> Result<List<ShownRemoval>, Problem> {
+pub async fn list(api: &Api, _: Operator, page: Page) -> Result<List<ShownRemoval>, Problem> {
     let limit = page.limit()?;
     let before = page.after.as_deref().map(str::parse::<u64>).transpose();
     let before =
@@ -125,7 +117,7 @@ pub(crate) async fn list(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals/{number}", tag = "images",
     params(("number" = String, Path, description = "The removal's number")),
     responses((status = 200, body = ShownRemoval))))]
-pub(crate) async fn show(api: &Api, _: Operator, number: String) -> Result<ShownRemoval, Problem> {
+pub async fn show(api: &Api, _: Operator, number: String) -> Result<ShownRemoval, Problem> {
     find_removal(api, &number)
 }
 

@@ -8,16 +8,16 @@ use super::Api;
 use super::problem::Problem;
 use crate::users::credentials::ApiCaller;
 
-pub(crate) type Viewer = Authorized<{ UserRole::Viewer as usize }>;
+pub type Viewer = Authorized<{ UserRole::Viewer as usize }>;
 pub(crate) type Operator = Authorized<{ UserRole::Operator as usize }>;
 pub(crate) type Admin = Authorized<{ UserRole::Admin as usize }>;
 
 /// A caller with at least the role `UserRole::ALL[ROLE]`. The only constructor checks that.
 #[derive(Debug, Clone)]
-pub(crate) struct Authorized<const ROLE: usize>(ApiCaller);
+pub struct Authorized<const ROLE: usize>(ApiCaller);
 
 impl<const ROLE: usize> Authorized<ROLE> {
-    pub(crate) fn new(caller: &ApiCaller) -> Result<Self, Problem> {
+    pub fn new(caller: &ApiCaller) -> Result<Self, Problem> {
         check_role(caller, UserRole::ALL[ROLE])?;
         Ok(Self(caller.clone()))
     }
@@ -31,7 +31,7 @@ impl<const ROLE: usize> Deref for Authorized<ROLE> {
     }
 }
 
-pub(crate) fn check_role(caller: &ApiCaller, needs: UserRole) -> Result<(), Problem> {
+pub fn check_role(caller: &ApiCaller, needs: UserRole) -> Result<(), Problem> {
     if caller.role >= needs {
         return Ok(());
     }
@@ -42,12 +42,12 @@ pub(crate) fn check_role(caller: &ApiCaller, needs: UserRole) -> Result<(), Prob
 
 /// Reads the role from an operation's signature. With it, a route refuses a caller before it parses the request, and a
 /// page hides a button.
-pub(crate) const fn role_of<Arguments, O: Operation<Arguments>>(_: O) -> UserRole {
+pub const fn role_of<Arguments, O: Operation<Arguments>>(_: O) -> UserRole {
     O::ROLE
 }
 
 /// A function of the [`Api`], an [`Authorized`] caller and up to two more arguments.
-pub(crate) trait Operation<Arguments>: Copy {
+pub trait Operation<Arguments>: Copy {
     const ROLE: UserRole;
 }
 

@@ -14,7 +14,7 @@ use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::PullProblem;
+use darner_proto_reports::pulls::PullProblem;
 use darner_service::clock::now_ms;
 use tokio::time::{Instant, sleep};
 
@@ -34,11 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag resolves to
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/rollout", tag = "images", params(RolloutQuery),
     responses((status = 200, body = ImageRollout))))]
-pub(crate) async fn show(
-    api: &Api,
-    caller: Viewer,
-    query: RolloutQuery,
-) -> Result<ImageRollout, Problem> {
+pub async fn show(api: &Api, caller: Viewer, query: RolloutQuery) -> Result<ImageRollout, Problem> {
     let deadline = Instant::now() + MAX_WAIT;
     let meaning = check_tag(api, &caller, &query.image).await?;
     let visibility = visibility_of(&caller);
@@ -83,7 +79,7 @@ fn bad_image(error: Invalid) -> Problem {
 }
 
 /// `None` unless `image` names a tag.
-pub(crate) async fn check_tag(
+pub async fn check_tag(
     api: &Api,
     caller: &ApiCaller,
     image: &str,
@@ -126,7 +122,7 @@ fn latest_private_pull(name: &ImageName, pulls: &[PullView]) -> Option<Digest> {
 }
 
 /// Without a `meaning`, a tag resolves to what nodes last heard.
-pub(crate) async fn answer(
+pub async fn answer(
     api: &Api,
     caller: &ApiCaller,
     query: RolloutQuery,

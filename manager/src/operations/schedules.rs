@@ -18,18 +18,18 @@ use crate::jobs::schedules::ScheduleSettings;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ChangedSchedule {
+pub struct ChangedSchedule {
     /// When it fires: minute, hour, day of the month, month and day of the week, in UTC.
     #[cfg_attr(test, schema(max_length = 256))]
-    pub(crate) cron: String,
+    pub cron: String,
     /// The job that it creates.
-    pub(crate) job: JobPlan,
+    pub job: JobPlan,
 }
 
 /// Schedules
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedules", tag = "jobs", params(Page),
     responses((status = 200, body = List<Schedule>))))]
-pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<Schedule>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<Schedule>, Problem> {
     let found = api
         .schedules
         .list(page.after(), page.rows_to_read()?)
@@ -43,11 +43,7 @@ pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<S
 /// Create a schedule. If no manager runs at the due time, the job is created once afterwards
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/schedules", tag = "jobs", request_body = NewSchedule,
     responses((status = 201, body = Schedule))))]
-pub(crate) async fn create(
-    api: &Api,
-    caller: Operator,
-    new: NewSchedule,
-) -> Result<Schedule, Problem> {
+pub async fn create(api: &Api, caller: Operator, new: NewSchedule) -> Result<Schedule, Problem> {
     let settings = parse_settings(api, &new.cron, new.job)?;
     let change = ResourceChange::new(&caller, new.name)?;
     let outcome = api.schedules.create(change.for_database(), &settings);
@@ -59,7 +55,7 @@ pub(crate) async fn create(
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/schedules/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The schedule's name")),
     responses((status = 200, body = Schedule))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Schedule, Problem> {
+pub async fn show(api: &Api, caller: Viewer, name: String) -> Result<Schedule, Problem> {
     let found = get_or_404(api, &name_in_path(&name)?).await?;
     Ok(api.shown_to(&caller, found))
 }
@@ -69,7 +65,7 @@ pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Sche
     params(("name" = String, Path, description = "The schedule's name"),
         ("If-Match" = String, Header, description = "The schedule's ETag, or * for any")),
     responses((status = 200, body = Schedule))))]
-pub(crate) async fn replace(
+pub async fn replace(
     api: &Api,
     _: Operator,
     change: ResourceChange,
@@ -86,7 +82,7 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The schedule's name"),
         ("If-Match" = Option<String>, Header, description = "The schedule's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(api: &Api, _: Operator, change: ResourceChange) -> Result<(), Problem> {
+pub async fn remove(api: &Api, _: Operator, change: ResourceChange) -> Result<(), Problem> {
     let outcome = api.schedules.remove(change.for_database()).await?;
     change.check("schedule", outcome)
 }

@@ -10,15 +10,16 @@ use darner_service::secret::Secret;
 use super::Api;
 use super::problem::Problem;
 use super::roles::Viewer;
+use crate::oidc::OidcError;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
 use crate::users::credentials::{self, NewSession};
 
 /// A new session, and its account.
 #[derive(Debug)]
-pub(crate) struct AccountLogin {
-    pub(crate) session: NewSession,
-    pub(crate) name: Name,
-    pub(crate) role: UserRole,
+pub struct AccountLogin {
+    pub session: NewSession,
+    pub name: Name,
+    pub role: UserRole,
 }
 
 /// Create the first administrator, with the setup link that the manager printed
@@ -26,11 +27,7 @@ pub(crate) struct AccountLogin {
     request_body = SetupRequest,
     responses((status = 201, body = darner_api::users::StartedSession),
         (status = 503, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
-pub(crate) async fn setup(
-    api: &Api,
-    from: IpAddr,
-    setup: SetupRequest,
-) -> Result<AccountLogin, Problem> {
+pub async fn setup(api: &Api, from: IpAddr, setup: SetupRequest) -> Result<AccountLogin, Problem> {
     // The secret is checked before the password, which is expensive to hash.
     let invalid_link = || {
         let why = "the link is wrong, used or expired; restart the manager for a new one while there is no administrator";
@@ -57,11 +54,7 @@ pub(crate) async fn setup(
     request_body = LogIn,
     responses((status = 201, body = darner_api::users::StartedSession),
         (status = 503, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
-pub(crate) async fn log_in(
-    api: &Api,
-    from: IpAddr,
-    log_in: LogIn,
-) -> Result<AccountLogin, Problem> {
+pub async fn log_in(api: &Api, from: IpAddr, log_in: LogIn) -> Result<AccountLogin, Problem> {
     let LogIn { name, password } = log_in;
     check_attempt(api, name.as_str(), from)?;
     let found = accounts::with_password(&api.database, &name).await?;
@@ -95,7 +88,7 @@ pub(crate) async fn log_in(
 /// Log out
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/session", tag = "people",
     responses((status = 204))))]
-pub(crate) async fn log_out(api: &Api, _: Viewer, secret: Option<String>) -> Result<(), Problem> {
+pub async fn log_out(api: &Api, _: Viewer, secret: Option<String>) -> Result<(), Problem> {
     if let Some(secret) = &secret {
         credentials::end(&api.database, secret).await?;
     }
@@ -105,7 +98,7 @@ pub(crate) async fn log_out(api: &Api, _: Viewer, secret: Option<String>) -> Res
 /// The account that is logged in
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/me", tag = "people",
     responses((status = 200, body = Me))))]
-pub(crate) async fn me(_: &Api, caller: Viewer) -> Result<Me, Problem> {
+pub async fn me(_: &Api, caller: Viewer) -> Result<Me, Problem> {
     Ok(Me {
         user: caller.account.to_string(),
         role: caller.role,
@@ -115,7 +108,7 @@ pub(crate) async fn me(_: &Api, caller: Viewer) -> Result<Me, Problem> {
 /// Change your own password; your sessions end, and a new one begins
 #[cfg_attr(test, utoipa::path(put, path = "/api/v1/me/password", tag = "people", request_body = NewPassword,
     responses((status = 201, body = darner_api::users::StartedSession))))]
-pub(crate) async fn set_password(
+pub async fn set_password(
     api: &Api,
     caller: Viewer,
     from: IpAddr,
@@ -172,4 +165,23 @@ fn check_attempt(api: &Api, name: &str, from: IpAddr) -> Result<(), Problem> {
 
 fn succeeded(api: &Api, name: &str, from: IpAddr) {
     api.throttle.lock().succeeded((name, from));
+}
+
+impl From<OidcError> for Problem {
+    fn from(error: OidcError) -> Self {
+        let why = darner_service::telemetry::with_causes(&error).to_string();
+        tracing::warn!(error = why, "a login with OpenID Connect failed");
+        match error {
+            OidcError::Database(error) => error.into(),
+            OidcError::Unknown => Self::new(StatusCode::BAD_REQUEST, error.to_string()),
+            OidcError::Provider(_) => Self::new(
+                StatusCode::BAD_GATEWAY,
+                "the OpenID Connect provider cannot be used; see the manager's log",
+            ),
+            OidcError::Token(_)
+            | OidcError::Name(_)
+            | OidcError::NoRole(_)
+            | OidcError::Taken(_) => Self::forbidden(error.to_string()),
+        }
+    }
 }

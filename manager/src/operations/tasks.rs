@@ -11,7 +11,7 @@ use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{RegistryName, RepositoryName};
 use darner_proto::piece_set::PieceSet;
-use darner_proto::swarms::{PartView, TaskView};
+use darner_proto_reports::swarms::{PartView, TaskView};
 use serde::Serialize;
 
 use super::Api;
@@ -35,41 +35,41 @@ pub(crate) struct TaskFilter {
 /// A node that exchanges pieces with others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct SwarmNode {
+pub struct SwarmNode {
     /// The node.
-    pub(crate) node: String,
+    pub node: String,
     /// Whether it is a seed.
-    pub(crate) seed: bool,
+    pub seed: bool,
     /// Its label `zone`, if it has one.
-    pub(crate) zone: Option<String>,
+    pub zone: Option<String>,
 }
 
 /// A link from a parent to a child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct SwarmLink {
+pub struct SwarmLink {
     /// The parent, which sends.
-    pub(crate) from: String,
+    pub from: String,
     /// The child, which fetches.
-    pub(crate) to: String,
+    pub to: String,
     /// The number of tasks with this link.
-    pub(crate) tasks: u32,
+    pub tasks: u32,
 }
 
 /// The links between parents and children.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Topology {
+pub struct Topology {
     /// The nodes that have links.
-    pub(crate) nodes: Vec<SwarmNode>,
+    pub nodes: Vec<SwarmNode>,
     /// Up to some thousands of the links.
-    pub(crate) links: Vec<SwarmLink>,
+    pub links: Vec<SwarmLink>,
 }
 
 /// Running downloads
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks", tag = "tasks", params(TaskQuery),
     responses((status = 200, body = TaskList))))]
-pub(crate) async fn list(api: &Api, caller: Viewer, query: TaskQuery) -> Result<TaskList, Problem> {
+pub async fn list(api: &Api, caller: Viewer, query: TaskQuery) -> Result<TaskList, Problem> {
     let filter = task_filter(&query)?;
     let page = Page {
         limit: query.limit,
@@ -136,7 +136,7 @@ const MAX_STREAMED_TASKS: usize = 100;
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tasks/{id}", tag = "tasks",
     params(("id" = String, Path, description = "The task's id")),
     responses((status = 200, body = ShownTask))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, id: String) -> Result<ShownTask, Problem> {
+pub async fn show(api: &Api, caller: Viewer, id: String) -> Result<ShownTask, Problem> {
     find_task(api, visibility_of(&caller), &id).await
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn events(api: &Api, caller: Viewer, id: String) -> Result<Resp
 /// The links between parents and children of all tasks
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/swarm", tag = "tasks",
     responses((status = 200, body = Topology))))]
-pub(crate) async fn swarm(api: &Api, _: Viewer) -> Result<Topology, Problem> {
+pub async fn swarm(api: &Api, _: Viewer) -> Result<Topology, Problem> {
     let snapshot = api.swarms.all().await;
     Ok(topology(api, &snapshot))
 }

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use darner_api::page::List;
-use darner_api::users::{MadeToken, NewToken, TokenInfo, UserRole};
+use darner_api::users::{MAX_TOKEN_LIFE, MadeToken, NewToken, TokenInfo, UserRole};
 
 use super::Api;
 use super::page::Page;
 use super::problem::Problem;
 use super::roles::Viewer;
-use crate::users::MAX_TOKEN_LIFE;
 use crate::users::credentials::{self, ApiCredential, MAX_TOKENS};
 
 const MAX_LABEL: usize = 128;
@@ -17,11 +16,7 @@ const MAX_LABEL: usize = 128;
 /// The caller's tokens; for administrators those of all accounts
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tokens", tag = "people", params(Page),
     responses((status = 200, body = List<TokenInfo>))))]
-pub(crate) async fn list(
-    api: &Api,
-    caller: Viewer,
-    page: Page,
-) -> Result<List<TokenInfo>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<TokenInfo>, Problem> {
     let own = (caller.role < UserRole::Admin).then_some(&caller.account);
     let found = credentials::tokens(&api.database, own, page.after(), page.rows_to_read()?).await?;
     Ok(List::of(found, page.limit()?, |token| token.id.clone()))
@@ -30,7 +25,7 @@ pub(crate) async fn list(
 /// Create a token for the caller
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/tokens", tag = "people", request_body = NewToken,
     responses((status = 201, body = MadeToken))))]
-pub(crate) async fn create(api: &Api, caller: Viewer, new: NewToken) -> Result<MadeToken, Problem> {
+pub async fn create(api: &Api, caller: Viewer, new: NewToken) -> Result<MadeToken, Problem> {
     match caller.by {
         ApiCredential::Session { .. } => {}
         // Otherwise an expiring token could renew itself.
@@ -71,7 +66,7 @@ pub(crate) async fn create(api: &Api, caller: Viewer, new: NewToken) -> Result<M
 #[cfg_attr(test, utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "people",
     params(("id" = String, Path, description = "The token's id")),
     responses((status = 204))))]
-pub(crate) async fn revoke(api: &Api, caller: Viewer, id: String) -> Result<(), Problem> {
+pub async fn revoke(api: &Api, caller: Viewer, id: String) -> Result<(), Problem> {
     // The response does not reveal whether another account has the token.
     if credentials::revoke(&api.database, &caller, &id).await? {
         Ok(())

@@ -17,7 +17,7 @@ use crate::hooks::{HookError, MAX_BODY, NotificationResult, check_webhook};
 /// Webhooks
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks", tag = "jobs", params(Page),
     responses((status = 200, body = List<Hook>))))]
-pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<Hook>, Problem> {
+pub async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<Hook>, Problem> {
     let found = api.hooks.list(page.after(), page.rows_to_read()?).await?;
     let list = List::of(api.shown_to(&caller, found), page.limit()?, |hook| {
         hook.name.clone()
@@ -28,7 +28,7 @@ pub(crate) async fn list(api: &Api, caller: Viewer, page: Page) -> Result<List<H
 /// Create a webhook: pushes to a registry create jobs
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/webhooks", tag = "jobs", request_body = NewHook,
     responses((status = 201, body = MadeHook))))]
-pub(crate) async fn create(api: &Api, caller: Admin, new: NewHook) -> Result<MadeHook, Problem> {
+pub async fn create(api: &Api, caller: Admin, new: NewHook) -> Result<MadeHook, Problem> {
     check_webhook(&new.hook)?;
     let change = ResourceChange::new(&caller, new.name)?;
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
@@ -42,7 +42,7 @@ pub(crate) async fn create(api: &Api, caller: Admin, new: NewHook) -> Result<Mad
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks/{name}", tag = "jobs",
     params(("name" = String, Path, description = "The webhook's name")),
     responses((status = 200, body = Hook))))]
-pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Hook, Problem> {
+pub async fn show(api: &Api, caller: Viewer, name: String) -> Result<Hook, Problem> {
     let found = get_or_404(api, &name_in_path(&name)?).await?;
     Ok(api.shown_to(&caller, found))
 }
@@ -52,7 +52,7 @@ pub(crate) async fn show(api: &Api, caller: Viewer, name: String) -> Result<Hook
     params(("name" = String, Path, description = "The webhook's name"),
         ("If-Match" = String, Header, description = "The webhook's ETag, or * for any")),
     responses((status = 200, body = Hook))))]
-pub(crate) async fn replace(
+pub async fn replace(
     api: &Api,
     _: Admin,
     change: ResourceChange,
@@ -74,7 +74,7 @@ pub(crate) async fn replace(
     params(("name" = String, Path, description = "The webhook's name"),
         ("If-Match" = Option<String>, Header, description = "The webhook's ETag")),
     responses((status = 204))))]
-pub(crate) async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
+pub async fn remove(api: &Api, _: Admin, change: ResourceChange) -> Result<(), Problem> {
     let outcome = api.hooks.remove(change.for_database()).await?;
     change.check("webhook", outcome)
 }

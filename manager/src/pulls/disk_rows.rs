@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use darner_api::pulls::query::DAY_HOURS;
-use darner_proto::pulls::{DiskUsage, HOUR_MS};
 use darner_proto::wire;
+use darner_proto_reports::pulls::{DiskUsage, HOUR_MS};
 use prost::Message as _;
 use sqlx::{AnyConnection, Row as _};
 

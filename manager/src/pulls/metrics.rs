@@ -16,7 +16,7 @@ const WAIT_SECONDS: [f64; 16] = [
 
 darner_service::metrics! {
     #[derive(Debug, Clone)]
-    pub(crate) struct PullReportMetrics {
+    pub struct PullReportMetrics {
         served: Counter = ("manager_served_bytes", "Bytes of layers and files that nodes sent to clients"),
         upstream: Counter = ("manager_upstream_bytes", "Bytes that nodes read upstream, also as seeds and for preheats"),
         cross_zone: Counter = ("manager_cross_zone_bytes", "Bytes that nodes got from nodes in other zones"),

@@ -1,21 +1,21 @@
 //! How far running pulls are. Pure.
 
 use darner_api::pulls::views::PullView;
-use darner_proto::holdings::HeldImageBlob;
-use darner_proto::pulls::{PullKind, PullOutcome, PullRecord};
+use darner_proto_reports::holdings::HeldImageBlob;
+use darner_proto_reports::pulls::{PullKind, PullOutcome, PullRecord};
 
 use crate::images::catalog::Catalog;
 
 /// A pull, and the bytes that it will have at its end.
 #[derive(Debug, Clone)]
-pub(crate) struct SizedPull {
-    pub(crate) view: PullView,
-    pub(crate) size_bytes: u64,
+pub struct SizedPull {
+    pub view: PullView,
+    pub size_bytes: u64,
 }
 
 impl SizedPull {
     /// `view` must have its layers.
-    pub(crate) fn new(view: PullView, catalog: &Catalog) -> Self {
+    pub fn new(view: PullView, catalog: &Catalog) -> Self {
         let record = &view.record;
         let size_bytes = match record.outcome {
             PullOutcome::Complete | PullOutcome::Checked => view.total_bytes,
@@ -27,7 +27,7 @@ impl SizedPull {
         Self { view, size_bytes }
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.view.record.outcome == PullOutcome::Running
     }
 }
@@ -53,7 +53,7 @@ fn expected_bytes(record: &PullRecord, blobs: &[HeldImageBlob]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pulls::tests::record;
+    use crate::testing::pulls::record;
 
     const MIB: u64 = 1 << 20;
 

@@ -13,7 +13,7 @@ use darner_api::pulls::query::{
     DAILY_RETENTION_HOURS, DAY_HOURS, HOURLY_RETENTION_HOURS, TotalsPeriod,
 };
 use darner_api::pulls::totals::{NamedTotal, TotalKind, TrafficSums, summed};
-use darner_proto::pulls::HOUR_MS;
+use darner_proto_reports::pulls::HOUR_MS;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 

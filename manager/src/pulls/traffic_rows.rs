@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use darner_api::pulls::query::{DAY_HOURS, HOURLY_RETENTION_HOURS};
-use darner_proto::figures::BytesBySource;
-use darner_proto::pulls::{HOUR_MS, TrafficTotal};
+use darner_proto_reports::figures::BytesBySource;
+use darner_proto_reports::pulls::{HOUR_MS, TrafficTotal};
 use sqlx::{AnyConnection, Row as _};
 
 use super::disk_rows::member_text;
@@ -19,7 +19,7 @@ use crate::figures::MAX_REGISTRIES;
 use crate::membership::MemberKey;
 
 /// Nodes report all hosts of plain files under this name.
-pub(crate) const FILE_HOSTS: &str = "files";
+pub const FILE_HOSTS: &str = "files";
 /// The default period of the savings.
 const WEEK_HOURS: u64 = 7 * DAY_HOURS;
 /// In the order of [`TrafficCounts::columns`].
@@ -38,18 +38,18 @@ const COLUMNS: [&str; 11] = [
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct TrafficCounts {
+pub struct TrafficCounts {
     /// Bytes sent to clients.
-    pub(crate) served: BytesBySource,
-    pub(crate) upstream_bytes: u64,
+    pub served: BytesBySource,
+    pub upstream_bytes: u64,
     /// The part of `upstream_bytes` that was read for preheats and pins.
     pub(crate) preheat_upstream: u64,
     /// Bytes sent to other nodes.
-    pub(crate) uploaded_bytes: u64,
+    pub uploaded_bytes: u64,
     /// Requests of clients.
-    pub(crate) requests: u64,
-    pub(crate) errors: u64,
-    pub(crate) upstream_requests: u64,
+    pub requests: u64,
+    pub errors: u64,
+    pub upstream_requests: u64,
     pub(crate) upstream_errors: u64,
 }
 
@@ -59,17 +59,17 @@ pub(crate) struct NewTraffic(BTreeMap<(MemberKey, u64, String), TrafficCounts>);
 
 /// Which rows a query sums.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum TrafficScope<'a> {
+pub enum TrafficScope<'a> {
     Registries,
     Nodes,
     Node(&'a MemberKey),
 }
 
 #[derive(Debug)]
-pub(crate) struct WeekTraffic {
+pub struct WeekTraffic {
     /// The start of the week, or of the count if that is later. Unix time in ms.
-    pub(crate) since_ms: u64,
-    pub(crate) by_name: HashMap<String, TrafficCounts>,
+    pub since_ms: u64,
+    pub by_name: HashMap<String, TrafficCounts>,
     /// The database has not answered, so the counts are unknown.
     pub(crate) is_unread: bool,
 }
@@ -151,7 +151,7 @@ impl WeekTraffic {
         }
     }
 
-    pub(crate) fn total(&self) -> TrafficCounts {
+    pub fn total(&self) -> TrafficCounts {
         let mut total = TrafficCounts::default();
         self.by_name.values().for_each(|it| total.add(*it));
         total

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use darner_api::pulls::unpacking::UnpackKind;
 use darner_api::pulls::waits::{PodWait, WaitRemedy, WaitSample};
-use darner_proto::pulls::PullId;
+use darner_proto_reports::pulls::PullId;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 

@@ -7,7 +7,7 @@ use darner_api::pulls::totals::NamedTotal;
 use darner_api::pulls::views::PullView;
 use darner_api::pulls::waits::{WaitRemedy, WaitSample};
 use darner_proto::id::HostId;
-use darner_proto::pulls::{HOUR_MS, ProblemTotal, PullProblem, PullRecord};
+use darner_proto_reports::pulls::{HOUR_MS, ProblemTotal, PullProblem, PullRecord};
 use sqlx::AnyConnection;
 
 use super::metrics::PullReportMetrics;
@@ -20,15 +20,15 @@ const MAX_EARLY_PULLS: i64 = 100;
 const EXPIRY_INTERVAL_MS: u64 = 60_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NewWait {
-    pub(crate) node: HostId,
+pub struct NewWait {
+    pub node: HostId,
     /// The mirror's record, or a new one for a pull from before the mirror was ready.
-    pub(crate) record: PullRecord,
-    pub(crate) sample: WaitSample,
+    pub record: PullRecord,
+    pub sample: WaitSample,
 }
 
 #[derive(Debug)]
-pub(crate) struct PodWaitWriter {
+pub struct PodWaitWriter {
     database: ManagerDatabase,
     metrics: PullReportMetrics,
     expired_at_ms: u64,
@@ -41,7 +41,7 @@ impl NewWait {
 }
 
 impl PodWaitWriter {
-    pub(crate) fn new(database: ManagerDatabase, metrics: PullReportMetrics) -> Self {
+    pub fn new(database: ManagerDatabase, metrics: PullReportMetrics) -> Self {
         Self {
             database,
             metrics,
@@ -50,7 +50,7 @@ impl PodWaitWriter {
     }
 
     /// The ended pulls of these nodes that started in this range.
-    pub(crate) async fn ended_pulls(
+    pub async fn ended_pulls(
         &self,
         nodes: &BTreeSet<&HostId>,
         started_ms: RangeInclusive<u64>,
@@ -63,11 +63,7 @@ impl PodWaitWriter {
         self.database.with_timeout(read).await
     }
 
-    pub(crate) async fn store(
-        &mut self,
-        waits: Vec<NewWait>,
-        now_ms: u64,
-    ) -> Result<(), DatabaseError> {
+    pub async fn store(&mut self, waits: Vec<NewWait>, now_ms: u64) -> Result<(), DatabaseError> {
         if waits.is_empty() {
             return Ok(());
         }

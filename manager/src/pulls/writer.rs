@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_api::pulls::totals::NamedTotal;
-use darner_proto::pulls::{MAX_REPORT, PullsReport};
+use darner_proto_reports::pulls::{MAX_REPORT, PullsReport};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use sqlx::{AnyConnection, Row as _};
@@ -45,7 +45,7 @@ pub(crate) type MemberReport = (MemberKey, PullsReport);
 
 /// Passes reports to the [`PullReportWriter`]. Clones share the queue.
 #[derive(Debug, Clone)]
-pub(crate) struct PullReportQueue {
+pub struct PullReportQueue {
     sender: mpsc::Sender<(MemberReport, PendingReply)>,
     room: Arc<Semaphore>,
     metrics: PullReportMetrics,
@@ -58,7 +58,7 @@ struct PendingReply {
 }
 
 #[derive(Debug)]
-pub(crate) struct PullReportWriter {
+pub struct PullReportWriter {
     database: ManagerDatabase,
     queue: PullReportQueue,
     receiver: mpsc::Receiver<(MemberReport, PendingReply)>,
@@ -93,7 +93,7 @@ impl PullReportQueue {
 }
 
 impl PullReportWriter {
-    pub(crate) fn new(
+    pub fn new(
         database: ManagerDatabase,
         counters: NodeCounterTracker,
         metrics: PullReportMetrics,
@@ -114,12 +114,12 @@ impl PullReportWriter {
         }
     }
 
-    pub(crate) fn queue(&self) -> PullReportQueue {
+    pub fn queue(&self) -> PullReportQueue {
         self.queue.clone()
     }
 
     /// Stores reports until the gRPC service has ended.
-    pub(crate) async fn run(mut self, served_all: CancellationToken) {
+    pub async fn run(mut self, served_all: CancellationToken) {
         served_all.run_until_cancelled(self.store_batches()).await;
         let _ = timeout(FLUSH_TIMEOUT, self.store(&[], now_ms())).await;
     }
@@ -163,7 +163,7 @@ impl PullReportWriter {
     }
 
     /// Stores the reports that are new, and what the counters have gained. Returns for each report whether the database lacks its node's disk.
-    pub(crate) async fn store(
+    pub async fn store(
         &mut self,
         reports: &[MemberReport],
         now_ms: u64,

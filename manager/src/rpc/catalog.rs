@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use darner_proto::holdings::{HoldingsReport, MAX_REPORT};
-use darner_proto::imports::ImportExchange;
 use darner_proto::wire;
 use darner_proto::wire::catalog_server::{Catalog, CatalogServer};
-use darner_service::identity::{PeerCaller, PeerRole};
+use darner_proto_reports::holdings::{HoldingsReport, MAX_REPORT};
+use darner_proto_reports::imports::ImportExchange;
+use darner_service_identity::{PeerCaller, PeerRole};
 use tonic::{Request, Response, Status};
 
 use crate::operations::Api;

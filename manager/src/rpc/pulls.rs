@@ -1,10 +1,10 @@
 //! The gRPC service for reports of pulls (`pulls.proto`): checks and limits them.
 
-use darner_proto::pulls::{MAX_REPORT, PullsReport};
 use darner_proto::wire;
 use darner_proto::wire::pulls_server::{Pulls, PullsServer};
+use darner_proto_reports::pulls::{MAX_REPORT, PullsReport};
 use darner_service::clock::now_ms;
-use darner_service::identity::PeerCaller;
+use darner_service_identity::PeerCaller;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 

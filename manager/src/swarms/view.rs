@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, Role, TaskId};
-use darner_proto::swarms::{LinkView, PartView, Swarms as SchedulerReply, TaskView};
+use darner_proto_reports::swarms::{LinkView, PartView, Swarms as SchedulerReply, TaskView};
 
 use crate::sort;
 
@@ -175,10 +175,11 @@ fn count(number: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use darner_proto::digest::Digest;
     use darner_proto::geometry::MIN_PIECE_LENGTH;
     use darner_proto::piece_set::PieceSet;
+
+    use super::*;
 
     fn part(host: &str, role: Role, held: &[u32]) -> PartView {
         let mut set = PieceSet::empty(4);

@@ -4,16 +4,15 @@
 use std::time::Duration;
 
 use darner_api::name::Name;
-use darner_api::users::{TokenInfo, UserRole};
+use darner_api::users::{TOKEN_PREFIX, TokenInfo, UserRole};
 use darner_service::secret::Secret;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
 use super::accounts;
-use super::{INVITATION, SESSION, TOKEN_PREFIX, hash_of};
-use crate::database::audit;
+use super::{INVITATION, SESSION, hash_of};
 use crate::database::statement::{decode, statement};
-use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction, audit};
 use crate::random;
 use crate::time::{milliseconds, now};
 
@@ -49,7 +48,7 @@ pub struct NewSession {
 }
 
 impl ApiCaller {
-    pub(crate) fn of_local_socket() -> Option<Self> {
+    pub fn of_local_socket() -> Option<Self> {
         Some(Self {
             account: "local".parse().ok()?,
             role: UserRole::Admin,

@@ -28,7 +28,7 @@ pub enum LocalAccountError {
 }
 
 /// Creates the first administrator, unless there is an account.
-pub(crate) async fn create_first_admin(
+pub async fn create_first_admin(
     database: &ManagerDatabase,
     hasher: &PasswordHasher,
     password: &Secret,

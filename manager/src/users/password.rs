@@ -39,7 +39,7 @@ fn char_count(password: &Secret) -> usize {
     password.reveal().chars().count()
 }
 
-pub(crate) fn check_length(password: &Secret) -> Result<(), PasswordError> {
+pub fn check_length(password: &Secret) -> Result<(), PasswordError> {
     let fits = (MIN_LENGTH..=MAX_LENGTH).contains(&char_count(password));
     fits.then_some(()).ok_or(PasswordError::Length)
 }

@@ -13,10 +13,10 @@ type ResponseFuture = BoxFuture<'static, Response>;
 
 /// axum compiles its services and boxes again for each type of handler.
 #[derive(Clone)]
-pub(crate) struct BoxedHandler(Arc<dyn Fn(Request, Api) -> ResponseFuture + Send + Sync>);
+pub struct BoxedHandler(Arc<dyn Fn(Request, Api) -> ResponseFuture + Send + Sync>);
 
 impl BoxedHandler {
-    pub(crate) fn new<T>(handler: impl Handler<T, Api, Future = ResponseFuture>) -> Self {
+    pub fn new<T>(handler: impl Handler<T, Api, Future = ResponseFuture>) -> Self {
         Self(Arc::new(move |request, api| {
             handler.clone().call(request, api)
         }))

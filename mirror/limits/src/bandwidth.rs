@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use darner_proto::peer::Priority;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings;
+use darner_service_settings::LimitsSettings;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -127,7 +127,7 @@ struct BandwidthDirectionLabel {
 
 impl Bandwidth {
     /// Creates the limits from `settings`; unset ones are unlimited.
-    pub fn new(settings: &settings::LimitsSettings, metrics: &MetricsRegistry) -> Self {
+    pub fn new(settings: &LimitsSettings, metrics: &MetricsRegistry) -> Self {
         let limits: Family<BandwidthDirectionLabel, Gauge> = metrics.add(
             "bandwidth_limit_bytes_per_second",
             "Bandwidth limit in bytes per second, where one is set",
@@ -153,7 +153,7 @@ impl Bandwidth {
     }
 
     /// Changes the limits, also for running transfers.
-    pub fn set(&self, settings: &settings::LimitsSettings) {
+    pub fn set(&self, settings: &LimitsSettings) {
         let set = |direction, limit: &BandwidthLimit, rate: Option<u64>| {
             limit.set(rate.map_or(0, |rate| rate.max(1)));
             let label = BandwidthDirectionLabel { direction };
@@ -326,8 +326,9 @@ impl BandwidthSchedule {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const MIB: u64 = 1 << 20;
 
@@ -436,13 +437,13 @@ mod tests {
                 .unwrap();
             text.contains("bandwidth_limit_bytes_per_second{direction=\"upload\"} 7")
         };
-        let some = settings::LimitsSettings {
+        let some = LimitsSettings {
             upload: Some(7),
-            ..settings::LimitsSettings::default()
+            ..LimitsSettings::default()
         };
         let bandwidth = Bandwidth::new(&some, &metrics);
         assert!(is_exported());
-        bandwidth.set(&settings::LimitsSettings::default());
+        bandwidth.set(&LimitsSettings::default());
         assert!(!is_exported());
         assert_eq!(bandwidth.upload.slot_bytes(MIB), MIB);
         bandwidth.set(&some);

@@ -1,10 +1,10 @@
 //! Reports this node's counters to the manager.
 
-use darner_proto::figures::Figures;
+use darner_proto_reports::figures::Figures;
 use darner_service::clock::now_ms;
-use darner_service::directory::orders::Orders;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::UpstreamSettings;
+use darner_service_directory::orders::Orders;
+use darner_service_settings::UpstreamSettings;
 
 /// Adds the current values of `metrics` to each keep-alive of `orders`.
 pub(crate) fn report(orders: &Orders, metrics: &MetricsRegistry) {

@@ -1,5 +1,5 @@
 //! Reports to the manager which images this node holds, and which of their blobs, by scanning the stores' records after
-//! each change. [`darner_service::directory::holdings`] decides what to send and when.
+//! each change. [`darner_service_directory::holdings`] decides what to send and when.
 
 mod disk;
 #[cfg(test)]
@@ -14,26 +14,26 @@ use std::time::Duration;
 use darner_mirror_content::ContentService;
 use darner_mirror_content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
 use darner_mirror_imports::{KnownImports, as_records};
+use darner_mirror_name_lookup::names::MAX_MANIFEST;
 use darner_mirror_records::PullRecorder;
-use darner_mirror_resolve::names::MAX_MANIFEST;
 use darner_mirror_store::{ContentStore, RepositoryRecords, TagRecord};
 use darner_mirror_upstream::referrers_subject;
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{
+use darner_proto::name::{Repository, Tag};
+use darner_proto::oci::Platform;
+use darner_proto_reports::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES,
     MAX_NAMES, MAX_TAGS, TagName,
 };
-use darner_proto::imports::ImportList;
-use darner_proto::name::{Repository, Tag};
-use darner_proto::oci::Platform;
-use darner_proto::outage::report::OutageReport;
-use darner_proto::outage::runtimes::RuntimeCovers;
-use darner_proto::pulls::DiskUsage;
-use darner_service::directory::Directory;
-use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
-use darner_service::directory::pulls::ReportedPulls;
+use darner_proto_reports::imports::ImportList;
+use darner_proto_reports::outage::report::OutageReport;
+use darner_proto_reports::outage::runtimes::RuntimeCovers;
+use darner_proto_reports::pulls::DiskUsage;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::threads::on_own_thread;
+use darner_service_directory::Directory;
+use darner_service_directory::holdings::{HoldingsSnapshot, ReportedHoldings};
+use darner_service_directory::pulls::ReportedPulls;
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 

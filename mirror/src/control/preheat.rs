@@ -27,14 +27,14 @@ use darner_mirror_files::service::FileService;
 use darner_mirror_limits::bandwidth::BandwidthLimit;
 use darner_mirror_records::PullRecorder;
 use darner_mirror_upstream::Upstreams;
-use darner_proto::preheat::{
+use darner_proto_reports::preheat::{
     MAX_IN_TRANSFER, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderStage,
     OrderTarget,
 };
-use darner_service::directory::orders::Orders;
 use darner_service::pre_pull_unpacker::UnpackerConnection;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_directory::orders::Orders;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
@@ -320,8 +320,9 @@ impl OrderBoard {
 
 #[cfg(test)]
 mod tests {
+    use darner_proto_reports::preheat::OrderTarget;
+
     use super::*;
-    use darner_proto::preheat::OrderTarget;
 
     #[test]
     fn order_starts_once_and_is_dropped_when_withdrawn() {

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use darner_mirror_content::held_manifest::HeldManifest;
-use darner_mirror_resolve::names::MAX_MANIFEST;
+use darner_mirror_name_lookup::names::MAX_MANIFEST;
 use darner_mirror_store::{ContentStore, RecordsToRemove, RepositoryRecords, StoreError};
 use darner_proto::digest::Digest;
-use darner_proto::removal::Removal;
+use darner_proto_reports::removal::Removal;
 use darner_service::clock::system_time;
-use darner_service::directory::orders::Orders;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::orders::Orders;
 
 #[cfg(test)]
 mod tests;

@@ -8,15 +8,15 @@
 use std::sync::Arc;
 
 use darner_mirror_limits::bandwidth::Bandwidth;
-use darner_mirror_resolve::blocked::Blocklist;
+use darner_mirror_name_lookup::blocked::Blocklist;
 use darner_mirror_upstream::Upstreams;
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
 use darner_proto::rules::Rules;
-use darner_service::directory::{ClusterView, Directory};
-use darner_service::settings::{self, Settings};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_directory::{ClusterView, Directory};
+use darner_service_settings::{LimitsSettings, Settings, UpstreamSettings};
 use tokio::sync::watch;
 
 use merge::{limits, setups};
@@ -27,7 +27,7 @@ mod merge;
 #[derive(Debug)]
 pub(crate) struct AppliedRules {
     role: Role,
-    own: (Vec<settings::UpstreamSettings>, settings::LimitsSettings),
+    own: (Vec<UpstreamSettings>, LimitsSettings),
     /// Registries for which clients may send accounts.
     logins: Vec<RegistryName>,
     upstreams: Upstreams,

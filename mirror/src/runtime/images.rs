@@ -20,7 +20,7 @@ use bytes::Bytes;
 use darner_mirror_content::ContentService;
 use darner_mirror_content::outage::RuntimeImage;
 use darner_mirror_content::proofs::excerpts::ProofFailure;
-use darner_mirror_resolve::names::{
+use darner_mirror_name_lookup::names::{
     LearnImageOutcome, MAX_MANIFEST, RENEWAL_INTERVAL, Resolver, RuntimeManifest, links,
 };
 use darner_mirror_store::ContentStore;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use darner_mirror_content::held_manifest::{ATTESTATION_PLATFORM, HeldManifest};
 use darner_proto::digest::Digest;
-use darner_proto::holdings::{MAX_RUNTIME_IMAGES, RuntimeCopy, RuntimeImages};
+use darner_proto_reports::holdings::{MAX_RUNTIME_IMAGES, RuntimeCopy, RuntimeImages};
 
 use super::RuntimeFile;
 use super::images::read_json_blocking;

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use darner_mirror_files::proxy::check_authority;
 use darner_mirror_store::ContentStore;
 use darner_service::access::check_directory;
-use darner_service::config::StartFault;
-use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
-use darner_service::identity::signer::stored_signer;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_identity::local::{DIRECTORY, LocalTlsServer};
+use darner_service_identity::signer::stored_signer;
+use darner_service_settings::Settings;
+use darner_service_settings::config::StartFault;
 
 use super::{options, upstreams};
 use crate::runtime::folder::RuntimeFolder;

@@ -1,7 +1,6 @@
 //! This node's part in the cluster: how it describes itself, how it finds the schedulers, and how
 //! they learn what it holds.
 
-use darner_proto::id::registry_key;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,21 +8,21 @@ use std::sync::Arc;
 use darner_mirror_content::outage::OutageCover;
 use darner_mirror_download::sharing::offers::PrivateOffers;
 use darner_mirror_imports::{KnownImports, announced_keys};
+use darner_mirror_peer_client::sessions::SessionInput;
+use darner_mirror_peer_client::{InventoryCallbacks, Schedulers, SwarmHandle};
 use darner_mirror_store::{ContentStore, StoreEvent};
-use darner_mirror_swarm::sessions::SessionInput;
-use darner_mirror_swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
 use darner_proto::gossip::MemberDetails;
-use darner_proto::id::{DEFAULT_WEIGHT, Host, WEIGHT_LABEL, repository_key};
+use darner_proto::id::{DEFAULT_WEIGHT, Host, WEIGHT_LABEL, registry_key, repository_key};
 use darner_proto::piece_map::PieceSigner;
-use darner_service::directory::Directory;
-use darner_service::gossip::{self, GossipHandle, GossipMetrics};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::own_address::AdvertisedHost;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::Directory;
+use darner_service_directory::own_address::AdvertisedHost;
+use darner_service_gossip::{GossipHandle, GossipMetrics};
+use darner_service_identity::ProcessIdentity;
 use darner_service_kubernetes::KubernetesService;
+use darner_service_settings::Settings;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::MirrorStartError;
@@ -85,7 +84,7 @@ pub(super) fn gossip(
     let advertised = scheduler.advertise.as_ref();
     let advertised = advertised.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
     let (own, mut me) = (me.clone(), me.current(None));
-    let options = gossip::GossipOptions {
+    let options = darner_service_gossip::GossipOptions {
         id: me.id.clone(),
         details: MemberDetails {
             address: me.address.clone(),

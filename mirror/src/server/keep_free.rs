@@ -4,7 +4,7 @@ use std::path::Path;
 
 use darner_mirror_store::{BESIDE_WORKLOADS, is_same_file_system};
 use darner_proto::id::Role;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
 
 /// On the kubelet's file system: its directory on a node, and a file that it mounts into each container.
 const KUBELET_PATHS: [&str; 2] = ["/var/lib/kubelet", "/dev/termination-log"];

@@ -1,6 +1,6 @@
 //! Follows the files in `[registry] outage_directory`, with which an operator opens private images without a restart.
 //!
-//! The [entries](darner_proto::outage::entries) are always those of the settings and of the files as they are now. So a file that is
+//! The [entries](darner_proto_reports::outage::entries) are always those of the settings and of the files as they are now. So a file that is
 //! deleted, or cannot be read, opens nothing. Nothing ends the entries by itself, so they degrade the node's health.
 
 use std::fs::{self, File};
@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use darner_mirror_content::outage::OutageCover;
 use darner_mirror_upstream::Upstreams;
-use darner_proto::outage::entries::{ASSUME_DOWN, OPEN_IN_OUTAGE, OutageEntries, some_of};
-use darner_proto::pulls::bounded_text;
-use darner_service::beat;
+use darner_proto_reports::outage::entries::{ASSUME_DOWN, OPEN_IN_OUTAGE, OutageEntries, some_of};
+use darner_proto_reports::pulls::bounded_text;
 use darner_service::health::ProcessHealth;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
-use darner_service::text_file;
+use darner_service::{beat, text_file};
+use darner_service_settings::Settings;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 

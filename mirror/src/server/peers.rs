@@ -4,16 +4,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use darner_mirror_download::DownloadDependencies;
-use darner_mirror_http::HttpServer;
 use darner_mirror_imports::peer_routes::ImportPeerFront;
-use darner_mirror_peers::hold_requests::MAX_HOLDS;
-use darner_mirror_peers::upload_queue::UploadQueue;
-use darner_mirror_peers::{PeerServerState, PiecesMetrics};
+use darner_mirror_listeners::HttpServer;
+use darner_mirror_peer_api::hold_requests::MAX_HOLDS;
+use darner_mirror_peer_api::upload_queue::UploadQueue;
+use darner_mirror_peer_api::{PeerServerState, PiecesMetrics};
 use darner_mirror_relay::bases::held::peer_routes;
-use darner_service::identity::ProcessIdentity;
-use darner_service::listener;
-use darner_service::settings::Settings;
 use darner_service::tcp::TcpPort;
+use darner_service_identity::{ProcessIdentity, listener};
+use darner_service_settings::Settings;
 use tokio::sync::Semaphore;
 
 use super::{MirrorStartError, NodeServices};
@@ -64,5 +63,5 @@ pub(super) fn server(
     if node.relay.is_some() {
         extras = extras.merge(peer_routes(store.clone(), node.private_store().cloned()));
     }
-    darner_mirror_peers::server(identity, serving, node.private.as_ref(), extras)
+    darner_mirror_peer_api::server(identity, serving, node.private.as_ref(), extras)
 }

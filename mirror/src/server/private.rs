@@ -7,11 +7,11 @@ use darner_mirror_content::PrivateContent;
 use darner_mirror_download::sharing::PrivateSharing;
 use darner_mirror_download::sharing::offers::PrivateOffers;
 use darner_mirror_download::{DownloadDependencies, Downloads, StoreKind};
-use darner_mirror_resolve::access::PrivateAccess;
-use darner_mirror_resolve::access::checker::AccessChecker;
-use darner_service::identity::ProcessIdentity;
+use darner_mirror_name_lookup::access::PrivateAccess;
+use darner_mirror_name_lookup::access::checker::AccessChecker;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::Settings;
+use darner_service_identity::ProcessIdentity;
+use darner_service_settings::Settings;
 
 use crate::server::{MirrorStartError, open_at, options};
 

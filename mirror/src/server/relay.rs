@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use darner_mirror_http::HttpListener;
+use darner_mirror_listeners::HttpListener;
 use darner_mirror_relay::client::RelayClient;
 use darner_mirror_relay::ledger::SiteLedger;
 use darner_mirror_relay::patches::Patches;
 use darner_mirror_relay::routes::SitesFront;
 use darner_mirror_relay::service::RelayService;
-use darner_service::directory::Directory;
 use darner_service::health::ProcessHealth;
-use darner_service::identity::relay::RelayKeys;
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_directory::Directory;
+use darner_service_identity::relay::RelayKeys;
+use darner_service_settings::Settings;
 
 use super::{MirrorStartError, NodeServices};
 

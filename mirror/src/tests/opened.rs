@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use darner_mock::MockResponse;
-use darner_service::settings::Credentials;
+use darner_service_settings::Credentials;
 use reqwest::Method;
 
 use super::private::BOB;

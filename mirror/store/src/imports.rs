@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use darner_proto::digest::Digest;
-use darner_proto::imports::holders::{BlobKey, UPLOAD_LEASE, UploadId};
+use darner_proto_reports::imports::holders::{BlobKey, UPLOAD_LEASE, UploadId};
 use tokio::time::Instant;
 
 use super::ledger::Ledger;

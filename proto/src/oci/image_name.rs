@@ -27,10 +27,10 @@ pub struct ImageName {
 /// A name split into its parts, with what was left out filled in. The parts are not checked yet, and may contain `*`.
 #[derive(Debug)]
 pub(crate) struct NameParts<'a> {
-    pub(crate) registry: String,
-    pub(crate) repository: String,
-    pub(crate) tag: Option<&'a str>,
-    pub(crate) digest: Option<&'a str>,
+    pub registry: String,
+    pub repository: String,
+    pub tag: Option<&'a str>,
+    pub digest: Option<&'a str>,
 }
 
 /// Whether `text` is meant as the URL of a file, where an image or a model could be named too.

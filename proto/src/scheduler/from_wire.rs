@@ -100,7 +100,7 @@ impl TryFrom<wire::Progress> for Progress {
                 wire::RangeSupport::Yes => Some(true),
                 wire::RangeSupport::No => Some(false),
             },
-            wait: progress.wait().cause(),
+            wait: crate::peer::wait_cause(progress.wait()),
             is_complaint: progress.complaint,
             queued: progress.queued,
             window: progress.window.map(Into::into),

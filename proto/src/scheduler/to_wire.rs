@@ -93,7 +93,7 @@ impl From<&Progress> for wire::Progress {
             queued: progress.queued,
             window: progress.window.map(Into::into),
             stuck_at: progress.stuck_at,
-            wait: wire::ReaderWait::from(progress.wait).into(),
+            wait: crate::peer::reader_wait(progress.wait).into(),
             complaint: progress.is_complaint,
         }
     }

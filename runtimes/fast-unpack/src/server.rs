@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use anyhow::{Result, anyhow};
 use darner_proto::digest::Digest;
-use darner_proto::pulls::bounded_text;
+use darner_proto_reports::pulls::bounded_text;
 use darner_service::clock::now_ms;
 use darner_service::fast_unpack::{
     HEARTBEAT, MAX_DURATION, SILENCE_TIMEOUT, UnpackEvent, UnpackObstacle, UnpackRequest,

@@ -12,9 +12,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use darner_proto::name::RegistryName;
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 
-use crate::authority;
 use crate::ca_file::{self, CA_FILE};
 use crate::certs_dir::CertsDirArgs;
 use crate::edit::hosts::{self, HostFields};
@@ -25,7 +24,6 @@ use crate::host_list::{DEFAULT_DIRECTORY, HOSTS_FILE, HostList, Obstacle};
 use crate::journal::{JournalDirectory, SetupJournal};
 use crate::mirror_entries::FIRST;
 use crate::node::{mirror_url, write};
-use crate::node_copy;
 use crate::node_files::SidecarMounts;
 use crate::options::{Adoption, MirrorUpstream, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, TargetFile};
@@ -35,6 +33,7 @@ use crate::runtimes::containerd::host_directories::HostsRoot;
 use crate::runtimes::containerd::host_files::{HostFilePlan, HostFilePlanner};
 use crate::session::JOURNAL;
 use crate::step::{FileStep, partial};
+use crate::{authority, node_copy};
 
 #[cfg(test)]
 mod tests;

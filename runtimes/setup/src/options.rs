@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use darner_proto::name::RegistryName;
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 
 use crate::ca_file::{self, CA_FILE};
 use crate::choices::SetupChoices;

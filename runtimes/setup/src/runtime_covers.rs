@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use darner_proto::name::RegistryName;
-use darner_proto::outage::runtimes::{RuntimeCover, RuntimeCovers};
+use darner_proto_reports::outage::runtimes::{RuntimeCover, RuntimeCovers};
 use toml::{Table, Value};
 
 use crate::certs_dir::node_config;
@@ -92,7 +92,9 @@ fn of_containerd(host: &HostRoot, mirror: &str, signs: RuntimeSigns) -> Option<R
     // Only from 2.2 does containerd read the customary directories without being told to.
     let settings = ContainerdSettings::read_from(config, host, None, |path| Ok(host.text(path)));
     let is_told = settings.is_ok_and(|it| !it.most_directories().is_empty());
-    (is_told || signs.has_used_first_entry).then_some(())?;
+    if !is_told && !signs.has_used_first_entry {
+        return None;
+    }
     let roots = config_path(host, config);
     let directories = in_effect(roots.iter().map(HostsRoot::directories));
     let mut covers =
@@ -201,7 +203,7 @@ fn cover_of(
 
 #[cfg(test)]
 mod tests {
-    use darner_proto::outage::runtimes::RuntimeCover::{
+    use darner_proto_reports::outage::runtimes::RuntimeCover::{
         Bypassed, HeldTags, NeedsDirectory, NeedsFlag, OwnLogin, Unknown,
     };
 

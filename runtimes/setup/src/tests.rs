@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use darner_service::identity::local::LocalTlsServer;
+use darner_service_identity::local::LocalTlsServer;
 use tempfile::TempDir;
 
 use crate::apply::{ApplyError, HostEditor};

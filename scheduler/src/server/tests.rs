@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use darner_proto::PROTOCOL;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::id::HostId;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
-use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
-use darner_service::config::{self, Flag, Sources};
+use darner_proto::{PROTOCOL, wire};
+use darner_service_settings::config::{self, Flag, Sources};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -21,7 +20,7 @@ use super::*;
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn insecure() -> ProcessIdentity {
-    ProcessIdentity::insecure(&darner_service::identity::IdentityMetrics::default())
+    ProcessIdentity::insecure(&darner_service_identity::IdentityMetrics::default())
 }
 
 fn id(name: &str) -> HostId {

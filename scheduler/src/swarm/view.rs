@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::piece_set::PieceSet;
-use darner_proto::swarms::{LinkView, MAX_LINKS, MAX_PARTS, MAX_VIEWS, PartView, Swarms, TaskView};
+use darner_proto_reports::swarms::{
+    LinkView, MAX_LINKS, MAX_PARTS, MAX_VIEWS, PartView, Swarms, TaskView,
+};
 
 use super::tasks::ScheduledTask;
 use super::{SchedulerState, SessionId};

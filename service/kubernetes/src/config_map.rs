@@ -1,9 +1,9 @@
 //! The ConfigMap in which the manager publishes the cluster's CA certificates. A pod verifies the manager with them before it shows
 //! its token. It reads the API, since the kubelet updates a volume only after a minute or two.
 
-use darner_service::identity::PublishedAuthorities;
-use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use darner_service_identity::PublishedAuthorities;
+use darner_service_settings::Settings;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams};

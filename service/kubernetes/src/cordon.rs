@@ -1,7 +1,7 @@
 //! Whether Kubernetes is about to drain or remove the node that this process runs on.
 
 use darner_proto::id::Role;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
 
 use super::events::read_node;
 use super::{KubernetesApi, KubernetesError};

@@ -10,8 +10,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use darner_service::backoff::Pauses;
-use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use darner_service_settings::Settings;
 use futures_util::TryStreamExt as _;
 use k8s_openapi::api::apps::v1 as apps;
 use kube::api::{PartialObjectMeta, WatchEvent, WatchParams};

@@ -4,9 +4,9 @@
 use std::net::SocketAddr;
 
 use darner_proto::gossip::MAX_MEMBERS;
-use darner_service::gossip::MemberSource;
-use darner_service::settings;
 use darner_service::telemetry::with_causes;
+use darner_service_gossip::MemberSource;
+use darner_service_settings::GossipSettings;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use kube::api::ListParams;
@@ -30,7 +30,7 @@ pub struct KubernetesService {
 
 impl KubernetesService {
     /// The service named in `settings`, if any.
-    pub fn of(settings: &settings::GossipSettings) -> Option<Self> {
+    pub fn of(settings: &GossipSettings) -> Option<Self> {
         Some(Self {
             name: settings.kubernetes_service.clone()?,
             api: KubernetesApi::of(settings),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use darner_proto::id::Role;
 use darner_service::kubernetes::NodeStatus;
-use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use darner_service_settings::Settings;
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -175,8 +175,9 @@ pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, 
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
     use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::super::testing::serve;
     use super::*;

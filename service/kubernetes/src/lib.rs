@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use darner_service::pem::{self, PemError};
-use darner_service::settings;
 use darner_service::text_file::{self, TextFileError};
+use darner_service_settings::GossipSettings;
 use http::{Response, StatusCode};
 use http_body_util::Limited;
 use k8s_openapi::NamespaceResourceScope;
@@ -122,7 +122,7 @@ impl KubernetesError {
 
 impl KubernetesApi {
     /// The API server and account that `settings` name.
-    pub fn of(settings: &settings::GossipSettings) -> Self {
+    pub fn of(settings: &GossipSettings) -> Self {
         Self {
             url: settings.kubernetes_api.clone(),
             account: settings.kubernetes_account.clone(),

@@ -6,7 +6,7 @@
 //! From Kubernetes 1.30 on, a token also has the UID of the pod's Node. The API server does not check that this Node still exists.
 
 use darner_proto::id::Role;
-use darner_service::settings::Settings;
+use darner_service_settings::Settings;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;

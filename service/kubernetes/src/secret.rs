@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use darner_service::identity::ClusterKeyStore;
 use darner_service::secret::{Secret, is_key};
-use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use darner_service_identity::ClusterKeyStore;
+use darner_service_settings::Settings;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use k8s_openapi::ByteString;

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
-use darner_service::config::{Flag, ProcessCommand, Sources, load};
 use darner_service::telemetry::with_causes;
+use darner_service_settings::config::{Flag, ProcessCommand, Sources, load};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use darner_proto::gossip::labels_fit;
-use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use darner_service_settings::Settings;
 use tokio::time::{Instant, sleep};
 
 use super::events::read_node;

@@ -17,7 +17,7 @@ const MAX_GAP: Duration = Duration::from_secs(10 * 60);
 const MAX_SCRAPERS: usize = 4;
 
 #[derive(Debug)]
-pub(crate) struct NewSeries {
+pub struct NewSeries {
     /// By name and labels.
     series: HashMap<String, SeriesStart>,
     /// Before the first scrape, the start of the process.
@@ -31,7 +31,7 @@ enum SeriesStart {
 }
 
 impl NewSeries {
-    pub(crate) fn new(now: Instant) -> Self {
+    pub fn new(now: Instant) -> Self {
         Self {
             series: HashMap::new(),
             scraped_at: now,
@@ -39,7 +39,7 @@ impl NewSeries {
     }
 
     /// `text`, which has the classic format, with 0 for the new series of counters and histograms.
-    pub(crate) fn begin_at_zero(&mut self, text: &str, scraper: IpAddr, now: Instant) -> String {
+    pub fn begin_at_zero(&mut self, text: &str, scraper: IpAddr, now: Instant) -> String {
         let is_recent = now.duration_since(self.scraped_at) <= MAX_GAP;
         self.scraped_at = now;
         let (mut scraped, mut is_cumulative) = (String::with_capacity(text.len()), false);

@@ -36,7 +36,7 @@ impl From<TcpListener> for TcpPort {
 }
 
 impl TcpPort {
-    pub(crate) async fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
         match simulation::host() {
             Some(host) => host.bind(address).map(Self::Simulated),
             None => TcpListener::bind(address).await.map(Self::Kernel),
@@ -50,7 +50,7 @@ impl TcpPort {
         }
     }
 
-    pub(crate) async fn accept(&self) -> io::Result<(TcpConnection, SocketAddr)> {
+    pub async fn accept(&self) -> io::Result<(TcpConnection, SocketAddr)> {
         match self {
             Self::Kernel(socket) => {
                 let (socket, from) = socket.accept().await?;
@@ -85,14 +85,14 @@ impl TcpConnection {
         self.socket().map_or(Ok(()), |it| it.set_nodelay(nodelay))
     }
 
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Kernel(socket) => socket.local_addr(),
             Self::Simulated(stream) => Ok(stream.local_address()),
         }
     }
 
-    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Kernel(socket) => socket.peer_addr(),
             Self::Simulated(stream) => Ok(stream.peer_address()),
@@ -110,7 +110,7 @@ impl TcpConnection {
         }
     }
 
-    pub(crate) fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Kernel(socket) => socket.poll_read_ready(context),
             Self::Simulated(stream) => stream.poll_peek(context).map(|_| Ok(())),

@@ -5,15 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_registry::RuntimeRequests;
+use darner_cli_images::pull::MirrorApi;
+use darner_mirror_registry_api::RuntimeRequests;
 use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
 use darner_service::clock::system_time;
 use darner_service::health::ProcessHealth;
 use darner_service::kubernetes::NodeStatus;
-use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
 use darner_service_kubernetes::{KubernetesApi, node_status};
+use darner_service_settings::Settings;
 use darner_setup::{HostRoot, advice_for_node, why_node_bypasses};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -22,7 +23,6 @@ use super::mounts::unmounted_runtime;
 use super::new_images::{NewImages, of_registry};
 use super::verdict::{NodeEvidence, RuntimeVerdict};
 use super::{CHECK_INTERVAL, log_runtime};
-use crate::pull::MirrorConnection;
 
 /// The interval until the first verdict, for which the startup taint of a node waits.
 const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -149,7 +149,7 @@ async fn unserved(mirror: &str, images: &[String]) -> BTreeSet<RegistryName> {
     let images = images.iter().filter_map(|name| of_registry(name));
     let registries = BTreeSet::from_iter(images.map(|image| image.repository.registry));
     let mut unserved = BTreeSet::new();
-    if let Ok(mirror) = MirrorConnection::new(&format!("http://{mirror}"), None) {
+    if let Ok(mirror) = MirrorApi::new(&format!("http://{mirror}"), None) {
         for registry in registries {
             if let Ok(false) = mirror.serves(&registry).await {
                 unserved.insert(registry);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use darner_mirror_registry::RuntimeRequests;
+use darner_mirror_registry_api::RuntimeRequests;
 use darner_proto::name::RegistryName;
 use darner_setup::NodeBypass;
 

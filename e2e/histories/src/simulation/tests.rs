@@ -2,8 +2,8 @@ use std::io;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use darner_service::listener::Listener;
 use darner_service::tcp::{self, TcpConnection};
+use darner_service_identity::listener::Listener;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

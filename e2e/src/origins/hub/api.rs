@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use darner_proto::hub::HubKind;
 use darner_service::clock::now_ms;
-use darner_service::config::HUB;
+use darner_service_settings::config::HUB;
 use http::header;
 use http::request::Parts;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_proto::pulls::PullRecord;
+use darner_proto_reports::pulls::PullRecord;
 use darner_service::clock::now_ms;
 use tokio::time::Instant;
 

@@ -22,7 +22,7 @@ use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{darner, wait};
 use darner_mock::{InjectedFault, InjectionRule, RegistryContent};
-use darner_proto::pulls::FastUnpack;
+use darner_proto_reports::pulls::FastUnpack;
 use darner_service::fast_unpack::{UnpackEvent, UnpackRequest, receive, send};
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;

@@ -389,7 +389,9 @@ fn the_doctor_tries_the_configured_credentials() {
         ensure!(printed.contains(&read), "{printed}");
         ensure!(printed.contains("note     round-trip"), "{printed}");
         // A user who cannot read the operator's token learns nothing through the mirror's credentials.
-        let token = scene.path("data-up").join(darner_proto::pulls::TOKEN_FILE);
+        let token = scene
+            .path("data-up")
+            .join(darner_proto_reports::pulls::TOKEN_FILE);
         fs::rename(&token, scene.path("token"))?;
         let (status, printed) = doctor(&config).await?;
         ensure!(status == Some(0) && !printed.contains(&read), "{printed}");

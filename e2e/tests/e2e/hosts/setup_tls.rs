@@ -17,7 +17,7 @@ use darner_e2e::data::tree;
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{darner, machine, process, wait};
-use darner_service::identity::local::LocalTlsServer;
+use darner_service_identity::local::LocalTlsServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 

@@ -20,9 +20,10 @@ use darner_e2e::registry::upstream::{
 };
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{process, wait};
-use darner_proto::pulls::{
-    ByteSource, DISK_PATH, DiskItemKind, DiskUsage, NodePulls, PULLS_PATH, PullKind, PullOutcome,
-    PullProblem, PullRecord, SourceBytes, WaitCause,
+use darner_proto::amounts::{ByteSource, SourceBytes, WaitCause};
+use darner_proto_reports::pulls::{
+    DISK_PATH, DiskItemKind, DiskUsage, NodePulls, PULLS_PATH, PullKind, PullOutcome, PullProblem,
+    PullRecord,
 };
 use reqwest::{Method, RequestBuilder};
 use rustix::process::Signal;

@@ -12,8 +12,9 @@ use darner_e2e::clients::containerd::{Containerd, Platforms};
 use darner_e2e::clients::docker::{Dockerd, DockerdOptions, ImageStore};
 use darner_e2e::clients::http::TestClient;
 use darner_e2e::clients::system::{Release, System};
-use darner_e2e::cluster::members;
-use darner_e2e::cluster::{TestCluster, in_plain_text, join_mirror, mirror_settings, seeds};
+use darner_e2e::cluster::{
+    TestCluster, in_plain_text, join_mirror, members, mirror_settings, seeds,
+};
 use darner_e2e::commands::operator;
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::data::image::TestImage;
@@ -23,7 +24,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::{process, wait};
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
-use darner_proto::imports::IMPORTS_PATH;
+use darner_proto_reports::imports::IMPORTS_PATH;
 use serde_json::{Value, json};
 
 /// Nodes count the copies every few seconds, and report a shortage once it has lasted.

@@ -12,7 +12,7 @@ use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::wait;
 use darner_proto::id::Role;
-use darner_service::identity::token::JoinToken;
+use darner_service_settings::join_token::JoinToken;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 

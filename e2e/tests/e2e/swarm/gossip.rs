@@ -7,13 +7,12 @@ use anyhow::{Result, ensure};
 use darner_e2e::clients::http::TestClient;
 use darner_e2e::clients::raw;
 use darner_e2e::cluster::interrupted_pull::{pull_while, wait_for_partial_pull};
-use darner_e2e::cluster::members;
-use darner_e2e::cluster::{TestCluster, add_scheduler, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, add_scheduler, join_with, members, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use darner_e2e::{machine, scene, wait};
-use darner_service::gossip::members::KEEPERS;
+use darner_service_gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 

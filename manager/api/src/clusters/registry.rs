@@ -83,17 +83,17 @@ registry_settings! {
     ca: Option<String> = Certificates("ca", "CA certificates", "CA certificates to trust instead of the system's (PEM)"),
     /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 0.
     #[cfg_attr(feature = "schema", schema(maximum = 86400))]
-    #[serde(alias = "tag_ttl", deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(alias = "tag_ttl", deserialize_with = "darner_service_settings::values::json::seconds")]
     tag_ttl_seconds: Option<u32> = Seconds("tag-ttl", "Tags stay fresh for", "How long a resolved tag is cached, such as 60s; 0s asks every time"),
     /// For how many seconds a stale tag is still served while the registry is unreachable. Default: no limit for held
     /// images, and a day for models.
     #[cfg_attr(feature = "schema", schema(maximum = 31622400))]
-    #[serde(alias = "tag_stale", deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(alias = "tag_stale", deserialize_with = "darner_service_settings::values::json::seconds")]
     tag_stale_seconds: Option<u32> = Seconds("tag-stale", "Serve stale tags for", "How long a tag is served while the registry cannot be reached, such as 24h"),
     /// For how many seconds content that the registry has removed is still served from the nodes.
     /// Default 0: not at all.
     #[cfg_attr(feature = "schema", schema(maximum = 31622400))]
-    #[serde(alias = "keep_removed", deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(alias = "keep_removed", deserialize_with = "darner_service_settings::values::json::seconds")]
     keep_removed_seconds: Option<u32> = Seconds("keep-removed", "Serve removed content for", "How long nodes serve what they have after the registry has removed it, such as 30d"),
     /// Concurrent connections of one node. Default 64, for seeds 128.
     #[cfg_attr(feature = "schema", schema(minimum = 1, maximum = 1024))]

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use chrono::DateTime;
 use darner_proto::blocked::Blocked;
 use darner_proto::id::HostId;
-use darner_proto::pulls::{HOUR_MS, PullId, PullOutcome, PullRecord};
-use darner_service::values;
+use darner_proto_reports::pulls::{HOUR_MS, PullId, PullOutcome, PullRecord};
+use darner_service_settings::values;
 use serde::{Deserialize, Serialize};
 
 use super::views::PullView;

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use darner_proto::pulls::{
+use darner_proto_reports::pulls::{
     HOUR_MS, ProblemTotal, PullOutcome, PullProblem, SettingsPlace, TrafficTotal, display_name,
 };
 use serde::{Deserialize, Serialize};

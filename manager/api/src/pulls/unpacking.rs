@@ -3,7 +3,7 @@
 //! Images differ in size, so the waits count per GB of compressed layers. They are divided as sums, since the fixed cost of a
 //! small image would otherwise decide.
 
-use darner_proto::pulls::{PullOutcome, PullRecord};
+use darner_proto_reports::pulls::{PullOutcome, PullRecord};
 use serde::{Deserialize, Serialize};
 
 use super::views::{count_text, duration_text};

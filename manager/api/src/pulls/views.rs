@@ -3,10 +3,10 @@
 
 use bytesize::ByteSize;
 use chrono::DateTime;
+use darner_proto::amounts::{ByteSource, WaitCause, WaitTimes};
 use darner_proto::digest::Digest;
-use darner_proto::pulls::{
-    ByteSource, DiskUsage, FastUnpack, PullOutcome, PullProblem, PullRecord, PulledLayer,
-    WaitCause, WaitTimes,
+use darner_proto_reports::pulls::{
+    DiskUsage, FastUnpack, PullOutcome, PullProblem, PullRecord, PulledLayer,
 };
 use serde::{Deserialize, Serialize};
 
@@ -232,7 +232,7 @@ fn peers_text(record: &PullRecord) -> String {
 
 /// Most reasons describe an ordinary pull, so only those of an outage get a text.
 fn resolution_text(resolution: &str) -> String {
-    if resolution == darner_proto::pulls::OPENED_IN_OUTAGE {
+    if resolution == darner_proto_reports::pulls::OPENED_IN_OUTAGE {
         return " The registry was down, so this private image was served without a check of access (open_in_outage).".to_owned();
     }
     if !resolution.starts_with("stale_") {

@@ -1,9 +1,10 @@
 //! The overview, the members and join tokens in the API.
 
 use axum::body::BodyDataStream;
-use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
-use darner_proto::pulls::{ByteSource, HOUR_MS, PullsReport, SourceBytes, TrafficTotal};
-use darner_proto::shortcoming::Shortcoming;
+use darner_proto::amounts::{ByteSource, SourceBytes};
+use darner_proto_reports::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
+use darner_proto_reports::pulls::{HOUR_MS, PullsReport, TrafficTotal};
+use darner_proto_reports::shortcoming::Shortcoming;
 use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
 
@@ -313,10 +314,7 @@ async fn follow(fixture: &ApiFixture, uri: &str) -> ReceivedEvents {
     let token = format!("Bearer {}", fixture.token(UserRole::Viewer));
     let request = Request::get(uri).header("authorization", token);
     let request = request.body(Body::empty()).unwrap();
-    let response = web::router(fixture.api.clone())
-        .oneshot(request)
-        .await
-        .unwrap();
+    let response = fixture.router().oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     assert_eq!(
         response.headers()[header::CONTENT_TYPE],
@@ -408,7 +406,7 @@ async fn join_tokens_are_made_listed_and_revoked_and_that_is_audited() {
         let (head, _) = request(&fixture, "GET", uri, Value::Null).await;
         assert_eq!(head.status(), StatusCode::CONFLICT, "in plain text");
         let database = fixture.api.database.clone();
-        let authority = crate::authority::tests::open_authority(database).await;
+        let authority = crate::testing::authority::open_authority(database).await;
         fixture.api.authority = Some(authority);
         let new = |uses: u64, life: u64| json!({ "role": "seed", "uses": uses, "expires_in_seconds": life });
         for (uses, life) in [(0, 60), (10_001, 60), (1, 59), (1, u64::MAX)] {
@@ -446,7 +444,7 @@ async fn join_tokens_are_made_listed_and_revoked_and_that_is_audited() {
             request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
         assert_eq!(head.status(), StatusCode::NOT_FOUND, "{response_body}");
         let authority = fixture.api.authority.as_ref().unwrap();
-        crate::authority::tests::admit(authority, "n").await;
+        crate::testing::authority::admit(authority, "n").await;
         let (head, response_body) =
             request(&fixture, "POST", "/api/v1/nodes/n/revoke", Value::Null).await;
         assert_eq!(
@@ -662,7 +660,7 @@ async fn a_node_that_lacks_cpu_time_gets_a_note_and_is_not_degraded() {
         id: "a".parse().unwrap(),
     };
     for (part, health, degraded) in [("cpu", "ok", 0), ("disk", "degraded", 1)] {
-        let lacking = darner_proto::shortcoming::Shortcoming {
+        let lacking = darner_proto_reports::shortcoming::Shortcoming {
             part: part.to_owned(),
             reason: "is short".to_owned(),
         };

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use darner_service::listener::Listener;
+use darner_service_identity::listener::Listener;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -17,6 +17,7 @@ async fn listening(fixture: &ApiFixture) -> SocketAddr {
     shutdown.spawn(web::serve(
         ApiListener::Plain(listener),
         fixture.api.clone(),
+        fixture.pages.clone(),
     ));
     address
 }
@@ -61,6 +62,7 @@ async fn guesses_from_another_address_do_not_lock_the_owner_out() {
         let body = json!({ "name": "admin", "password": password }).to_string();
         request(tcp, "POST /api/v1/session", &body).await
     };
+    let _clock = crate::testing::stop_clock();
     let mut guesses = 0;
     while log_in(2, "wrong").await == "401" {
         guesses += 1;

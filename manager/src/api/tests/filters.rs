@@ -3,7 +3,7 @@
 use darner_api::tasks::TaskQuery;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
-use darner_proto::swarms::TaskView;
+use darner_proto_reports::swarms::TaskView;
 
 use super::*;
 use crate::operations::tasks;

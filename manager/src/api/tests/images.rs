@@ -1,9 +1,10 @@
 //! Images, and their visibility by role.
 
+use darner_proto_reports::holdings::{HoldingsReport, MAX_HELD};
+
 use super::*;
-use crate::images::tests::{digest, facts, full_report, held, node};
 use crate::membership::{MemberRecord, RemoteMembers};
-use darner_proto::holdings::{HoldingsReport, MAX_HELD};
+use crate::testing::images::{digest, facts, full_report, held, node};
 
 /// Two nodes: one holds all public images and a private one, the other two thirds of the public
 /// ones.

@@ -19,6 +19,7 @@ async fn the_first_administrator_is_made_by_a_link_that_works_once() {
         let fixture = ApiFixture {
             api: api(members, database, passwords),
             tokens: Vec::new(),
+            pages: Router::new(),
             _database: test_db,
         };
         let set_up = async |token: &str, password: &str| {

@@ -11,10 +11,7 @@ use crate::members::Members;
 use crate::membership::roster::{Departure, RosterChange};
 
 /// Gives `members` the stored departures.
-pub(crate) async fn load(
-    database: &ManagerDatabase,
-    members: &Members,
-) -> Result<(), DatabaseError> {
+pub async fn load(database: &ManagerDatabase, members: &Members) -> Result<(), DatabaseError> {
     members.roster_read(read(database).await?);
     Ok(())
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::outage::choice::TagTrust;
-use darner_proto::outage::report::OutageReport;
-use darner_proto::outage::runtimes::RuntimeCover;
-use darner_proto::outage::scope::is_listed;
+use darner_proto_reports::outage::choice::TagTrust;
+use darner_proto_reports::outage::report::OutageReport;
+use darner_proto_reports::outage::runtimes::RuntimeCover;
+use darner_proto_reports::outage::scope::is_listed;
 
 use super::kept::KeptStanding;
 use super::repository::RepositoryReports;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use darner_proto::digest::Digest;
-use darner_proto::outage::report::{ImageStanding, StandingKind};
+use darner_proto_reports::outage::report::{ImageStanding, StandingKind};
 
 /// Stands for a platform that neither an index nor a stored configuration names.
 const UNNAMED_PLATFORM: &str = "an unknown platform";

@@ -5,8 +5,10 @@ use std::mem::take;
 use std::sync::Arc;
 
 use darner_proto::name::{Reference, Repository};
-use darner_proto::outage::changes::OutageReportChanges;
-use darner_proto::outage::report::{ImageStanding, OutageReport, RepositoryStanding, TagStanding};
+use darner_proto_reports::outage::changes::OutageReportChanges;
+use darner_proto_reports::outage::report::{
+    ImageStanding, OutageReport, RepositoryStanding, TagStanding,
+};
 
 use crate::images::shared_entries::SharedEntries;
 use crate::sort;
@@ -14,7 +16,7 @@ use crate::sort;
 #[derive(Debug, Clone, Default)]
 pub struct KeptReport {
     /// The report without its repositories.
-    pub(crate) head: OutageReport,
+    pub head: OutageReport,
     /// In the report's order.
     pub(super) repositories: Vec<KeptStanding>,
 }
@@ -43,7 +45,7 @@ pub(super) struct KeptTag {
 }
 
 impl KeptReport {
-    pub(crate) fn new(mut report: OutageReport, shared: &mut SharedEntries) -> Self {
+    pub fn new(mut report: OutageReport, shared: &mut SharedEntries) -> Self {
         let repositories = take(&mut report.repositories).into_iter();
         let mut repositories = Vec::from_iter(repositories.map(|it| KeptStanding::new(it, shared)));
         repositories.shrink_to_fit();
@@ -149,7 +151,7 @@ impl KeptStanding {
 
 #[cfg(test)]
 mod tests {
-    use darner_proto::outage::report::{MAX_REPORT_BYTES, StandingKind};
+    use darner_proto_reports::outage::report::{MAX_REPORT_BYTES, StandingKind};
     use proptest::prelude::*;
 
     use super::super::tests::holding;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use darner_proto::holdings::MAX_RUNTIME_IMAGES;
-use darner_proto::outage::changes::OutageReportChanges;
-use darner_proto::outage::report::{MAX_REPORT_BYTES, OutageReport};
+use darner_proto_reports::holdings::MAX_RUNTIME_IMAGES;
+use darner_proto_reports::outage::changes::OutageReportChanges;
+use darner_proto_reports::outage::report::{MAX_REPORT_BYTES, OutageReport};
 
 use super::KeptReport;
 use crate::images::shared_entries::SharedEntries;
@@ -60,7 +60,7 @@ impl ReceivedOutageReport {
 #[cfg(test)]
 mod tests {
     use darner_proto::oci::ImageName;
-    use darner_proto::outage::report::{RepositoryStanding, StandingKind};
+    use darner_proto_reports::outage::report::{RepositoryStanding, StandingKind};
 
     use super::*;
 

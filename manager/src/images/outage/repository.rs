@@ -11,11 +11,11 @@ use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::ImageName;
-use darner_proto::outage::choice::{
+use darner_proto_reports::outage::choice::{
     ClaimSource, ClaimedRecord, RecordWeight, TagClaim, TagGap, choose_tag, unknown_image,
 };
-use darner_proto::outage::report::StandingKind::{self, Imported, Private, Public};
-use darner_proto::outage::runtimes::RuntimeCover;
+use darner_proto_reports::outage::report::StandingKind::{self, Imported, Private, Public};
+use darner_proto_reports::outage::runtimes::RuntimeCover;
 
 use super::cluster::{ClusterReports, NewNode, NodeStanding};
 use super::image::{ImageCover, MergedImage};

@@ -1,11 +1,11 @@
 use darner_api::outage::OutageCause::{self, *};
-use darner_proto::holdings::HeldBlobMask;
 use darner_proto::id::Role;
-use darner_proto::outage::report::StandingKind::{Imported, Private, Public};
-use darner_proto::outage::report::{
+use darner_proto_reports::holdings::HeldBlobMask;
+use darner_proto_reports::outage::report::StandingKind::{Imported, Private, Public};
+use darner_proto_reports::outage::report::{
     ImageStanding, OutageReport, PlatformStanding, RepositoryStanding, StandingKind, TagStanding,
 };
-use darner_proto::outage::runtimes::{RuntimeCover, RuntimeCovers};
+use darner_proto_reports::outage::runtimes::{RuntimeCover, RuntimeCovers};
 
 use super::*;
 
@@ -308,7 +308,7 @@ fn the_runtime_with_the_least_cover_decides() {
 #[test]
 fn a_tag_that_has_moved_past_the_mirrors_stays_in_the_list() {
     let mut moved = holding(APP, Public, 1);
-    moved.tags[0].digest = darner_proto::outage::choice::unknown_image();
+    moved.tags[0].digest = darner_proto_reports::outage::choice::unknown_image();
     let tag = forecast(&question([node("a", Some("*"), [moved])]))
         .items
         .remove(0);

@@ -1,7 +1,7 @@
 //! The risks that change no image's verdict. Pure.
 
 use darner_api::outage::OutageWarning;
-use darner_proto::imports::some_names;
+use darner_proto_reports::imports::some_names;
 
 use super::{ForecastQuestion, NameForecast};
 use crate::images::Visibility;

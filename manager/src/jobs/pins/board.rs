@@ -11,7 +11,7 @@ use darner_api::jobs::{ItemState, JobItem, UnpackStage};
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::Reference;
-use darner_proto::preheat::{Order, OrderId, OrderReport};
+use darner_proto_reports::preheat::{Order, OrderId, OrderReport};
 
 use crate::jobs::board::ABSENT_MS;
 use crate::jobs::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};

@@ -20,7 +20,7 @@ struct ProblemLabels {
 }
 
 /// Exports the problems for as long as `api` lives. The metrics must not keep its database open.
-pub(crate) fn export(api: &Arc<Api>, metrics: &MetricsRegistry) {
+pub fn export(api: &Arc<Api>, metrics: &MetricsRegistry) {
     let series: Family<ProblemLabels, Gauge> = metrics.add("manager_problem", "1 for each problem that `darner status` calls degraded or down, with its registry, its cluster or up to 100 nodes");
     let api = Arc::downgrade(api);
     metrics.before_each_scrape(move || {

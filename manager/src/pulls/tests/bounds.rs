@@ -1,6 +1,6 @@
 //! The queue and the tables stay within their bounds, and the sums stay exact.
 
-use darner_proto::pulls::MAX_DISK_ITEMS;
+use darner_proto_reports::pulls::MAX_DISK_ITEMS;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::FutureExt as _;
 

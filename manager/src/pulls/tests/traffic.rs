@@ -1,6 +1,6 @@
 //! The week's traffic by registry and node.
 
-use darner_proto::figures::{Figures, UpstreamFigures};
+use darner_proto_reports::figures::{Figures, UpstreamFigures};
 
 use super::*;
 use crate::figures::{MAX_REGISTRIES, NodeCounterTracker};

@@ -3,10 +3,10 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use darner_mirror_content::OpenError;
-use darner_mirror_frontend::layers::body::PUT_STALL_TIMEOUT;
-use darner_mirror_frontend::refusal::TextRefusal;
-use darner_mirror_frontend::respond::{insert, respond};
-use darner_mirror_http::BodyOutlet;
+use darner_mirror_listeners::BodyOutlet;
+use darner_mirror_middleware::layers::body::PUT_STALL_TIMEOUT;
+use darner_mirror_middleware::refusal::TextRefusal;
+use darner_mirror_middleware::respond::{insert, respond};
 use darner_mirror_store::StoreError;
 use darner_proto::digest::Digest;
 use futures_util::StreamExt as _;

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
-use darner_mirror_frontend::refusal::TextRefusal;
+use darner_mirror_middleware::refusal::TextRefusal;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout_at;

@@ -1,4 +1,4 @@
-use darner_mirror_resolve::served_from::ServedFrom;
+use darner_mirror_name_lookup::served_from::ServedFrom;
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

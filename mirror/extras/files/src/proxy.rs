@@ -36,15 +36,15 @@ use axum::extract::State;
 use axum::http::{Method, Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use axum::{Extension, Router};
-use darner_mirror_frontend::layers::body::without_implied_length;
-use darner_mirror_frontend::refusal::TextRefusal;
-use darner_mirror_http::{BodyOutlet, HttpListener, HttpServer, KeptOpen};
 use darner_mirror_limits::connections;
+use darner_mirror_listeners::{BodyOutlet, HttpListener, HttpServer, KeptOpen};
+use darner_mirror_middleware::layers::body::without_implied_length;
+use darner_mirror_middleware::refusal::TextRefusal;
 use darner_mirror_upstream::Upstreams;
 use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
-use darner_service::settings::{self, RouteTo};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::tcp::TcpConnection;
+use darner_service_settings::{ProxySettings, RouteTo};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -76,14 +76,14 @@ pub enum ProxyError {
 }
 
 /// Checks the operator's certificate authority, if there is one.
-pub fn check_authority(settings: &settings::ProxySettings) -> Result<(), InterceptError> {
+pub fn check_authority(settings: &ProxySettings) -> Result<(), InterceptError> {
     let authority = settings.listen.and(settings.authority.as_ref());
     authority.map(Interceptor::new).transpose().map(drop)
 }
 
 pub async fn bind(
     listen: SocketAddr,
-    settings: &settings::ProxySettings,
+    settings: &ProxySettings,
     images: Router,
     files: FileFront,
     upstreams: &Upstreams,
@@ -241,7 +241,7 @@ impl ProxyFront {
                         .fallback(serve_within)
                         .with_state((front, base));
                     let within = Arc::new(HttpServer::new("proxy_tls", connections::PROXY, routes));
-                    darner_mirror_http::serve_within(stream, within, shutdown).await;
+                    darner_mirror_listeners::serve_within(stream, within, shutdown).await;
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "a client does not accept the proxy's certificate")

@@ -2,7 +2,7 @@
 //!
 //! A scheduler names only a few holders of a key. So each node also announces the key of one part of its group.
 
-use darner_mirror_swarm::SwarmHandle;
+use darner_mirror_peer_client::SwarmHandle;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId};
 use darner_proto::rendezvous;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use darner_proto::imports::ImportLists;
+use darner_proto_reports::imports::ImportLists;
 use darner_service::replace::replace;
 use serde::{Deserialize, Serialize};
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_mirror_download::DownloadDependencies;
-use darner_mirror_frontend::layers::body::PUT_STALL_TIMEOUT;
+use darner_mirror_middleware::layers::body::PUT_STALL_TIMEOUT;
 use darner_mirror_store::{OfferedBlob, StoreError, footprint};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
-use darner_proto::imports::MAX_CONTENTS;
-use darner_proto::imports::holders::{
+use darner_proto_reports::imports::MAX_CONTENTS;
+use darner_proto_reports::imports::holders::{
     BlobKey, CopyAnswer, HolderQuery, HolderReport, HolderStanding,
 };
 use darner_service::telemetry::with_causes;

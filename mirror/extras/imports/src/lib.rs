@@ -36,8 +36,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use darner_mirror_store::{ContentStore, ListedBlob, ListedBlobs, RepositoryRecords, TagRecord};
-use darner_proto::imports::{ImportList, ImportLists, ImportedImage};
 use darner_proto::invalid::Invalid;
+use darner_proto_reports::imports::{ImportList, ImportLists, ImportedImage};
 use tokio::sync::{Mutex, watch};
 
 pub use discovery::{NodeGroup, announced_keys};

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use darner_mirror_store::footprint;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, has_temporary_volume};
-use darner_proto::imports::holders::{BlobKey, HolderStanding};
-use darner_proto::imports::{ImportCopies, ImportLists, ImportedContent, ImportedImage};
 use darner_proto::rendezvous;
+use darner_proto_reports::imports::holders::{BlobKey, HolderStanding};
+use darner_proto_reports::imports::{ImportCopies, ImportLists, ImportedContent, ImportedImage};
 
 /// A seed and a mirror may share a machine, so two copies could be lost at once.
 const WANTED_COPIES: usize = 3;

@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_download::Downloads;
-use darner_mirror_swarm::sessions::SessionInput;
+use darner_mirror_peer_client::sessions::SessionInput;
 use darner_proto::digest::Digest;
-use darner_proto::imports::holders::{HolderQuery, HolderStanding};
-use darner_proto::imports::{CountedImports, ImportCopies, ImportLists, some_names};
 use darner_proto::peer::Priority;
+use darner_proto_reports::imports::holders::{HolderQuery, HolderStanding};
+use darner_proto_reports::imports::{CountedImports, ImportCopies, ImportLists, some_names};
 use darner_service::backoff::Pauses;
 use darner_service::health::ProcessHealth;
-use darner_service::identity;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::threads::on_own_thread;
 use darner_service_kubernetes::NodeCordon;
@@ -315,9 +314,13 @@ impl ImportReplicator {
         self.surveyor.discover().await;
         let census = self.census(SurveyScope::Narrow).await?;
         let copies: HashMap<_, _> = census.copies.into_iter().collect();
-        let lacks_certificate = self.health.problem_of(identity::HEALTH_PART).is_some();
+        let lacks_certificate = self
+            .health
+            .problem_of(darner_service_identity::HEALTH_PART)
+            .is_some();
         let others = self.health.degraded().into_iter().filter(|(part, _)| {
-            *part != HEALTH_PART && !(lacks_certificate && identity::DEPENDENT_PARTS.contains(part))
+            *part != HEALTH_PART
+                && !(lacks_certificate && darner_service_identity::DEPENDENT_PARTS.contains(part))
         });
         Some(CountedImports {
             node: self.spreader().swarm.me().id.to_string(),

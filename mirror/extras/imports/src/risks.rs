@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use darner_proto::imports::holders::HolderStanding;
-use darner_proto::imports::{ImportLists, some_names};
+use darner_proto_reports::imports::holders::HolderStanding;
+use darner_proto_reports::imports::{ImportLists, some_names};
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::metrics::MetricsRegistry;
 use parking_lot::Mutex;

@@ -26,15 +26,15 @@ use axum::http::{Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use axum::routing::any;
 use axum::{Json, Router};
-use darner_mirror_frontend::operator::OperatorToken;
-use darner_mirror_frontend::refusal::TextRefusal;
+use darner_mirror_middleware::operator::OperatorToken;
+use darner_mirror_middleware::refusal::TextRefusal;
 use darner_proto::geometry::MAX_SIZE;
-use darner_proto::imports::{
+use darner_proto::invalid::Invalid;
+use darner_proto_reports::imports::{
     COPIES_PATH, ChangedImports, IMPORTS_PATH, ImportLists, ImportRow, LackingContents,
     MAX_REQUEST, NewImports, NodeImports, TagChange, UPLOADS_PATH,
 };
-use darner_proto::invalid::Invalid;
-use darner_proto::pulls::TOKEN_FILE;
+use darner_proto_reports::pulls::TOKEN_FILE;
 use darner_service::clock::now_ms;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;

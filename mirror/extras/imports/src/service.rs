@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use darner_mirror_content::{ImageSource, ResolveError};
 use darner_mirror_download::DownloadDependencies;
-use darner_mirror_resolve::blocked::{Blocklist, ContentBlocked};
-use darner_mirror_resolve::served_from::ServedFrom;
+use darner_mirror_name_lookup::blocked::{Blocklist, ContentBlocked};
+use darner_mirror_name_lookup::served_from::ServedFrom;
+use darner_mirror_peer_client::{Peers, SwarmHandle};
 use darner_mirror_store::ContentStore;
-use darner_mirror_swarm::{Peers, SwarmHandle};
 use darner_proto::digest::Digest;
-use darner_proto::imports::{ImportedContent, ImportedImage, platform_of_config};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::oci::{MAX_MANIFEST, Manifest};
 use darner_proto::peer::ResolveTarget;
+use darner_proto_reports::imports::{ImportedContent, ImportedImage, platform_of_config};
 use futures_util::future::BoxFuture;
 
 use crate::KnownImports;

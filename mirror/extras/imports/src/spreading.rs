@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use darner_mirror_swarm::{PeerError, Peers, SwarmHandle};
+use darner_mirror_peer_client::{PeerError, Peers, SwarmHandle};
 use darner_proto::id::{Host, Role};
-use darner_proto::imports::{ImportExchange, ImportLists, ImportSender};
+use darner_proto_reports::imports::{ImportExchange, ImportLists, ImportSender};
 use darner_service::backoff::Pauses;
-use darner_service::directory::imports::ManagerImports;
-use darner_service::gossip::GossipHandle;
+use darner_service_directory::imports::ManagerImports;
+use darner_service_gossip::GossipHandle;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::sleep;

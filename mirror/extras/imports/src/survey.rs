@@ -6,9 +6,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_swarm::PeerError;
+use darner_mirror_peer_client::PeerError;
 use darner_proto::id::{Host, HostId, Role};
-use darner_proto::imports::holders::{BlobKey, HolderQuery, HolderReport, HolderStanding};
+use darner_proto_reports::imports::holders::{BlobKey, HolderQuery, HolderReport, HolderStanding};
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use darner_mirror_frontend::layers::body::PUT_STALL_TIMEOUT;
+use darner_mirror_middleware::layers::body::PUT_STALL_TIMEOUT;
 use darner_mirror_store::{OfferedBlob, footprint};
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
-use darner_proto::imports::ImportedImage;
-use darner_proto::imports::holders::{BlobKey, CopyAnswer, HolderQuery, UploadId};
+use darner_proto_reports::imports::ImportedImage;
+use darner_proto_reports::imports::holders::{BlobKey, CopyAnswer, HolderQuery, UploadId};
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::{Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use darner_mirror_files::FileRequest;
-use darner_mirror_frontend::refusal::TextRefusal;
+use darner_mirror_middleware::refusal::TextRefusal;
 use darner_proto::hub::{HubKind, REGISTRY};
 use serde_json::{Map, Value};
 use url::Url;

@@ -13,11 +13,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use darner_mirror_content::observer::PullTarget;
+use darner_proto::amounts::{SourceBytes, WaitTimes};
 use darner_proto::digest::Digest;
-use darner_proto::holdings::MAX_BLOBS;
 use darner_proto::name::Repository;
-use darner_proto::pulls::{
-    FastUnpack, MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord, SourceBytes, WaitTimes,
+use darner_proto_reports::holdings::MAX_BLOBS;
+use darner_proto_reports::pulls::{
+    FastUnpack, MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord,
 };
 use darner_service::fast_unpack::UnpackObstacle;
 

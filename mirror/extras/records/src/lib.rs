@@ -23,18 +23,18 @@ use std::time::Duration;
 
 use darner_mirror_download::waits::{NamedWaits, micros};
 use darner_mirror_limits::records::{MAX_KEPT, MAX_LOG_LINES};
+use darner_proto::amounts::{ByteSource, SourceBytes, WaitCause};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
-use darner_proto::pulls::{
-    ByteSource, HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullId, PullOutcome, PullRecord,
-    PullsReport, SourceBytes, WaitCause,
+use darner_proto_reports::pulls::{
+    HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullId, PullOutcome, PullRecord, PullsReport,
 };
 use darner_service::beat;
 use darner_service::clock::now_ms;
-use darner_service::directory::pulls::PullsSource;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::thread_times::ThreadSampler;
+use darner_service_directory::pulls::PullsSource;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use darner_mirror_download::observer::{DownloadObserver, ObservedDownload};
 use darner_mirror_download::waits::{DownloadWaits, NamedWaits};
+use darner_proto::amounts::{ByteSource, SourceBytes};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::HostId;
 use darner_proto::name::Repository;
-use darner_proto::pulls::{ByteSource, SourceBytes, bounded_text};
+use darner_proto_reports::pulls::bounded_text;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use url::{Position, Url};
@@ -289,8 +290,8 @@ impl DownloadMeter {
 
 #[cfg(test)]
 mod tests {
-    use darner_service::directory::pulls::PullsSource as _;
     use darner_service::metrics::MetricsRegistry;
+    use darner_service_directory::pulls::PullsSource as _;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use darner_proto::pulls::{ByteSource, SourceBytes, WaitCause};
+use darner_proto::amounts::{ByteSource, SourceBytes, WaitCause};
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use darner_proto::id::HostId;
-use darner_proto::pulls::{MAX_PEERS, PullPeer};
+use darner_proto_reports::pulls::{MAX_PEERS, PullPeer};
 
 /// A download has about twelve parents at a time. Further nodes are not counted.
 const MAX_COUNTED: usize = 32;

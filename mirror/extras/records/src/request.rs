@@ -7,10 +7,9 @@ use darner_mirror_content::held_manifest::HeldManifest;
 use darner_mirror_content::observer::{ObservedRequest, PullClient, PullObserver, PullTarget};
 use darner_mirror_content::{Descriptor, ResolutionReason};
 use darner_mirror_download::waits::Bottleneck;
+use darner_proto::amounts::{ByteSource, SourceBytes, WaitTimes};
 use darner_proto::name::Repository;
-use darner_proto::pulls::{
-    ByteSource, PullId, PullKind, PullProblem, SourceBytes, WaitTimes, bounded_text,
-};
+use darner_proto_reports::pulls::{PullId, PullKind, PullProblem, bounded_text};
 use darner_service::clock::now_ms;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;

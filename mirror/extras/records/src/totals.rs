@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
 use darner_mirror_limits::records::MAX_ENTRIES;
+use darner_proto::amounts::SourceBytes;
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::pulls::{ProblemTotal, PullKind, PullProblem, SourceBytes, TrafficTotal};
+use darner_proto_reports::pulls::{ProblemTotal, PullKind, PullProblem, TrafficTotal};
 
 use crate::grouping::{EndedPull, NewlyServed};
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use darner_proto::pulls::{FastUnpack, PullId, bounded_text};
+use darner_proto_reports::pulls::{FastUnpack, PullId, bounded_text};
 use darner_service::fast_unpack::{LayerCounts, UnpackObstacle};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darner_mirror_swarm::{Prover, SwarmKey};
+use darner_mirror_peer_client::{Prover, SwarmKey};
 use darner_proto::name::Repository;
 use darner_service::backoff::Pauses;
-use darner_service::identity::TlsSessionId;
-use darner_service::identity::relay::RelayKeys;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_identity::TlsSessionId;
+use darner_service_identity::relay::RelayKeys;
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;

@@ -11,7 +11,7 @@
 //! | [`bases`] | finds the old images in the site |
 //! | [`routes`], [`service`], [`patches`], [`ledger`] | the relay: checks access, makes each patch once, and counts what it sends |
 //! | [`darner_patch`] | the format of a patch |
-//! | [`darner_service::identity::relay`] | keys and TLS |
+//! | [`darner_service_identity::relay`] | keys and TLS |
 
 pub mod bases;
 pub mod client;

@@ -11,7 +11,7 @@ use darner_mirror_store::{ContentStore, StoredContent};
 use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
-use darner_service::identity::TlsSessionId;
+use darner_service_identity::TlsSessionId;
 use futures_util::future::{join_all, pending};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, timeout_at};
@@ -243,7 +243,9 @@ async fn fetch_gzip(service: &ContentService, blob: &Descriptor) -> Option<Store
         .read()
         .await
         .ok()?;
-    GZIP.starts_with(&start).then_some(())?;
+    if !GZIP.starts_with(&start) {
+        return None;
+    }
     while !service.is_stored(blob) && spans.try_next().await.ok()?.is_some() {}
     service.fetch_file(blob).await
 }

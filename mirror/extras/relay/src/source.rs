@@ -15,8 +15,8 @@ use darner_mirror_download::read::ReadError;
 use darner_mirror_download::source::{
     BlobSource, ReadRoute, SourceOpening, SourceRead, SourcedDownload,
 };
-use darner_mirror_swarm::SwarmHandle;
-use darner_mirror_swarm::sessions::SessionInput;
+use darner_mirror_peer_client::SwarmHandle;
+use darner_mirror_peer_client::sessions::SessionInput;
 use darner_mirror_upstream::{BlobBody, UpstreamErrorKind};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;

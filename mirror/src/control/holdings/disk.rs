@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 use darner_mirror_store::BlobOnDisk;
 use darner_mirror_upstream::serves_models;
 use darner_proto::digest::Digest;
-use darner_proto::holdings::HeldImage;
 use darner_proto::name::Repository;
-use darner_proto::pulls::{DiskItem, DiskItemKind, DiskUsage, bounded_text, display_name};
-use darner_service::directory::holdings::HoldingsSnapshot;
+use darner_proto_reports::holdings::HeldImage;
+use darner_proto_reports::pulls::{DiskItem, DiskItemKind, DiskUsage, bounded_text, display_name};
+use darner_service_directory::holdings::HoldingsSnapshot;
 
 /// By digest, and whether they are in the private store.
 pub(super) type BlobsOnDisk = BTreeMap<(Digest, bool), BlobOnDisk>;

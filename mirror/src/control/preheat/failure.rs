@@ -6,7 +6,7 @@ use darner_mirror_content::{ContentBlocked, FetchError, ResolveError};
 use darner_mirror_upstream::UpstreamError;
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::Platform;
-use darner_proto::preheat::OrderOutcome;
+use darner_proto_reports::preheat::OrderOutcome;
 use darner_service::clock::system_time;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;

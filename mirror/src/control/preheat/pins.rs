@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use darner_proto::digest::Digest;
-use darner_proto::preheat::OrderId;
+use darner_proto_reports::preheat::OrderId;
 
 /// Manifests and blobs, by pin and by the index of the image in it.
 #[derive(Debug, Default)]

@@ -7,8 +7,8 @@ use darner_mirror_content::observer::{ObservedRequest, PullClient, PullObserver 
 use darner_mirror_content::{Descriptor, FetchError};
 use darner_mirror_records::{PreheatedContent, PullRecorder};
 use darner_proto::name::{Reference, Repository};
-use darner_proto::preheat::{Order, OrderTarget};
-use darner_proto::pulls::{PullKind, PullProblem};
+use darner_proto_reports::preheat::{Order, OrderTarget};
+use darner_proto_reports::pulls::{PullKind, PullProblem};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use tokio::time::Instant;

@@ -16,8 +16,8 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Tag};
 use darner_proto::oci::{ImageName, IndexWalk, Manifest, Platform};
 use darner_proto::peer::ResolveTarget;
-use darner_proto::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress, OrderStage};
-use darner_service::settings::RouteTo;
+use darner_proto_reports::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress, OrderStage};
+use darner_service_settings::RouteTo;
 use http::{HeaderMap, Method, StatusCode};
 
 use super::Preheater;

@@ -41,7 +41,7 @@ fn destination(setups: &[UpstreamSetup], name: &RegistryPattern) -> String {
 
 #[cfg(test)]
 mod tests {
-    use darner_service::settings::UpstreamSettings;
+    use darner_service_settings::UpstreamSettings;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use darner_mirror_upstream::UpstreamSetup;
 use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::{LimitRules, Rules, UpstreamRule};
-use darner_service::config::{default_connections, is_given, known_url};
-use darner_service::settings::{LimitsSettings, UpstreamSettings};
+use darner_service_settings::config::{default_connections, is_given, known_url};
+use darner_service_settings::{LimitsSettings, UpstreamSettings};
 
 /// The registries in the order of precedence: those in the node's settings, those in the rules, and
 /// the built-in ones.
@@ -67,7 +67,7 @@ pub(super) fn limits(own: &LimitsSettings, rules: &LimitRules) -> LimitsSettings
 mod tests {
     use darner_proto::rules::Login;
     use darner_proto::wire;
-    use darner_service::config::KNOWN;
+    use darner_service_settings::config::KNOWN;
 
     use super::*;
 

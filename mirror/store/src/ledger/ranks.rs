@@ -12,8 +12,8 @@
 use std::collections::{HashMap, HashSet};
 
 use darner_proto::digest::Digest;
-use darner_proto::imports::MAX_CONTENTS;
-use darner_proto::imports::holders::UploadId;
+use darner_proto_reports::imports::MAX_CONTENTS;
+use darner_proto_reports::imports::holders::UploadId;
 use tokio::time::Instant;
 
 use super::{Ledger, footprint};

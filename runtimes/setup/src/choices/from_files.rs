@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use darner_proto::name::RegistryName;
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 use toml::{Table, Value};
 
 use super::{DEFAULT_MIRROR, SetupChoices};

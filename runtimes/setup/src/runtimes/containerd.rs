@@ -8,8 +8,8 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
 use darner_proto::name::RegistryName;
-use darner_service::config::KNOWN;
 use darner_service::telemetry::with_causes;
+use darner_service_settings::config::KNOWN;
 
 use crate::edit::{EditError, hosts, line_endings};
 use crate::host::{HostRoot, ProgramVersion};

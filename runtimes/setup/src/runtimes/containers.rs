@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use darner_proto::name::RegistryName;
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 
 use crate::edit::registries_conf;
 use crate::host::HostRoot;

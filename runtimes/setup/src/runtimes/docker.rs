@@ -14,7 +14,7 @@
 
 use std::path::{Path, PathBuf};
 
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 
 use crate::edit::hosts::HostFields;
 use crate::edit::json::DockerEntries;

@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 
 use crate::edit::{EditError, yaml};
 use crate::host::{HostRoot, ProgramVersion};

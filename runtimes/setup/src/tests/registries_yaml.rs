@@ -1,7 +1,7 @@
 //! The registries that k3s and RKE2 pull through the mirror, according to the way in which k3s
 //! creates containerd's hosts.toml files (`getHostConfigs`).
 
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 
 use super::super::edit::yaml;
 use super::*;

@@ -1,6 +1,6 @@
 //! Trials: when a slow reader is challenged, and which node keeps the lease.
 
-use darner_proto::pulls::WaitCause;
+use darner_proto::amounts::WaitCause;
 
 use super::*;
 

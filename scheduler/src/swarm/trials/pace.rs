@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use darner_proto::pulls::WaitCause;
+use darner_proto::amounts::WaitCause;
 use darner_proto::timeouts;
 
 /// The rate is that of the last one or two periods of this length.

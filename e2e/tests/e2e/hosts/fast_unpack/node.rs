@@ -12,7 +12,7 @@ use darner_e2e::process::{self, TestProcess};
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::Scene;
 use darner_e2e::{cluster, wait};
-use darner_proto::pulls::FastUnpack;
+use darner_proto_reports::pulls::FastUnpack;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::UnixStream;
 

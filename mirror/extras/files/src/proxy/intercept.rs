@@ -9,8 +9,8 @@ use std::time::Duration;
 use darner_mirror_limits::cache::LazyCache;
 use darner_service::clock::system_time;
 use darner_service::pem;
-use darner_service::settings::ProxyAuthority;
 use darner_service::text_file::TextFileError;
+use darner_service_settings::ProxyAuthority;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -78,7 +78,7 @@ impl Interceptor {
         let issuer = Issuer::from_ca_cert_der(&authority, key)?;
         let interceptor = Self(Arc::new(InterceptorInner {
             issuer,
-            key: darner_service::identity::new_key()?,
+            key: darner_service_identity::new_key()?,
             authority,
             permitted,
             cached: LazyCache::expiring(MAX_CACHED_CERTIFICATES, CERTIFICATE_CACHE_TTL),

@@ -1,7 +1,7 @@
 //! Parses the targets of requests to the proxy.
 
 use axum::http::{StatusCode, Uri};
-use darner_mirror_frontend::refusal::TextRefusal;
+use darner_mirror_middleware::refusal::TextRefusal;
 use darner_proto::name::RegistryName;
 use url::Url;
 

@@ -1,6 +1,6 @@
-//! Checks requests for files against the operator's [blocks](darner_mirror_resolve::blocked).
+//! Checks requests for files against the operator's [blocks](darner_mirror_name_lookup::blocked).
 
-use darner_mirror_resolve::blocked::ContentBlocked;
+use darner_mirror_name_lookup::blocked::ContentBlocked;
 use darner_mirror_upstream::NameInUrl;
 use darner_proto::digest::Digest;
 use http::{HeaderMap, Method};

@@ -1,5 +1,7 @@
-use darner_proto::imports::holders::HolderStanding::{Cordoned, ShortOfDisk, Staying, Stopping};
 use darner_proto::oci::ImageName;
+use darner_proto_reports::imports::holders::HolderStanding::{
+    Cordoned, ShortOfDisk, Staying, Stopping,
+};
 use proptest::prelude::*;
 
 use super::HolderKind::{EphemeralSeed, LastingSeed, Mirror};

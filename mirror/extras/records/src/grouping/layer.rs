@@ -7,8 +7,9 @@
 use std::ops::Range;
 
 use darner_mirror_content::observer::PullTarget;
+use darner_proto::amounts::{SourceBytes, WaitTimes};
 use darner_proto::digest::Digest;
-use darner_proto::pulls::{PulledLayer, SourceBytes, WaitTimes, bounded_text};
+use darner_proto_reports::pulls::{PulledLayer, bounded_text};
 
 use super::RequestSummary;
 use crate::peer_bytes::PeerBytes;

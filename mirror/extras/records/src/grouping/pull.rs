@@ -9,11 +9,12 @@ use std::sync::Arc;
 use darner_mirror_content::ResolutionReason;
 use darner_mirror_content::observer::PullTarget;
 use darner_mirror_download::waits::Bottleneck;
+use darner_proto::amounts::{SourceBytes, WaitCause, WaitTimes};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::pulls::{
+use darner_proto_reports::pulls::{
     FastUnpack, MAX_LAYERS, PullId, PullKind, PullOutcome, PullProblem, PullRecord, PulledLayer,
-    SourceBytes, WaitCause, WaitTimes, bounded_text,
+    bounded_text,
 };
 use darner_service::fast_unpack::UnpackObstacle;
 

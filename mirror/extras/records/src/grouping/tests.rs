@@ -1,8 +1,9 @@
 use darner_mirror_content::ResolutionReason;
 use darner_mirror_content::observer::PullTarget;
 use darner_mirror_download::waits::Bottleneck;
+use darner_proto::amounts::ByteSource;
 use darner_proto::name::Reference;
-use darner_proto::pulls::{ByteSource, MAX_LAYERS, PullOutcome};
+use darner_proto_reports::pulls::{MAX_LAYERS, PullOutcome};
 
 use super::*;
 

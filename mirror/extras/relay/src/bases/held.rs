@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use darner_mirror_content::held_manifest::HeldManifest;
 use darner_mirror_imports::KnownImports;
 use darner_mirror_limits::relay::{MAX_BASES, MIN_LAYER};
-use darner_mirror_peers::PieceRefusal;
+use darner_mirror_peer_api::PieceRefusal;
 use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;

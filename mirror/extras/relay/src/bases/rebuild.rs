@@ -9,7 +9,7 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use darner_mirror_swarm::{PeerError, Peers};
+use darner_mirror_peer_client::{PeerError, Peers};
 use darner_patch::{Blob, PatchError, SegmentHeader};
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, TaskId};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_upstream::connect_outside;
-use darner_service::identity::TlsSessionId;
-use darner_service::identity::relay::{RelayKeys, is_other_key};
+use darner_service_identity::TlsSessionId;
+use darner_service_identity::relay::{RelayKeys, is_other_key};
 use http::{Request, Response, header};
 use http_body_util::Full;
 use hyper::body::Incoming;

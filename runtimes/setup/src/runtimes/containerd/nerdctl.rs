@@ -9,8 +9,8 @@
 
 use std::path::{Path, PathBuf};
 
-use darner_service::config::KNOWN;
 use darner_service::telemetry::with_causes;
+use darner_service_settings::config::KNOWN;
 
 use super::host_directories::{RegistryDirectory, in_effect};
 use super::host_files::{HostFilePlanner, foreign};

@@ -3,7 +3,7 @@
 //! That store accepts any certificate from a mirror in 127.0.0.0/8, and sends it the Docker Hub password. So while the mirror is
 //! stopped, any program on its port could supply images. Linux connects `0.0.0.0` to the same port, and there Docker verifies.
 
-use darner_service::identity::local::permits_unspecified_address;
+use darner_service_identity::local::permits_unspecified_address;
 
 use super::FILE;
 use super::settings::DockerSettings;

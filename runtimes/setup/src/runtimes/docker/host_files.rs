@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use darner_service::config::KNOWN;
+use darner_service_settings::config::KNOWN;
 use reqwest::Url;
 use toml::{Table, Value};
 
